@@ -11,12 +11,13 @@ use mainstay_storage::Storage;
 use mainstay_store::cluster::Membership;
 use tracing::{info, warn};
 
+use crate::hex;
+use super::StartError;
 use super::recovery::{Opened, Recovery};
-use super::{StartError, hex};
 
 /// Opens the data directory, creating or repairing it if necessary, and applies
 /// `--force-new-cluster`. Fails if the member's own data says that it was removed.
-pub(super) async fn boot(recovery: Recovery<'_>) -> Result<Opened, StartError> {
+pub(crate) async fn boot(recovery: Recovery<'_>) -> Result<Opened, StartError> {
     let Recovery { config, runtime, repairs, .. } = recovery;
     if config.unsafe_no_fsync {
         warn!(

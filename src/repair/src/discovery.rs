@@ -38,7 +38,7 @@ struct Entry {
 
 /// Registers this member with the discovery service, and waits for the other members. `own` lists
 /// this member's peer URLs as `name=url,name=url`. Returns the sorted peer URLs of each member.
-pub(super) async fn join(
+pub(crate) async fn join(
     runtime: &Runtime,
     discovery: &Discovery,
     id: NodeId,

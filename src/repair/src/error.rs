@@ -92,7 +92,7 @@ impl StartError {
     }
 
     /// Returns the part of the data directory that this error reports as lost.
-    pub(super) fn loss(&self) -> Option<Loss> {
+    pub(crate) fn loss(&self) -> Option<Loss> {
         match self {
             Self::Boot(error) => error.loss(),
             Self::Restore(_) | Self::Known(_) => Some(Loss::Promises),

@@ -8,14 +8,14 @@ use mainstay_member::maintenance::corruption::clear_alarm;
 use mainstay_storage::generations;
 use tracing::{info, warn};
 
-use super::hex;
+use crate::hex;
 
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Marks a repair as finished once the member has caught up, and clears its CORRUPT alarm. After a
 /// rejoin, first waits until the member is promoted, because a learner would reject client
 /// requests.
-pub(super) async fn finish(local: &LocalMember) {
+pub(crate) async fn finish(local: &LocalMember) {
     let Record { unfinished, has_served, .. } = local.repairs().record();
     if unfinished.is_some() {
         wait_until_restored(local).await;

@@ -1,5 +1,5 @@
 //! Checks that a running member still belongs to its cluster. The crate `identity` decides, and the
-//! member restarts if it must not keep running. Its start then does the rest (`start/recovery.rs`).
+//! member restarts if it must not keep running. Its start then does the rest ([`crate::recovery`]).
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -11,14 +11,13 @@ use mainstay_command::Op;
 use mainstay_datadir::findings::Finding;
 use mainstay_datadir::report::of_state;
 use mainstay_identity::{Clock, History, Report, Settings, Step, decide};
+use mainstay_member::frontend::{Levels, LocalMember};
+use mainstay_member::maintenance::Periodic;
 use mainstay_peer::transport::survey;
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::Runtime;
 use mainstay_tls::ClientTls;
 use mainstay_types::NodeId;
-
-use crate::frontend::{Levels, LocalMember};
-use super::Periodic;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 

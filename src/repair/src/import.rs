@@ -29,7 +29,7 @@ pub fn options(config: &Config, runtime: &Runtime) -> Options {
 
 impl Recovery<'_> {
     /// Imports the data directory if it is etcd's.
-    pub(super) async fn import(&mut self) -> Result<(), StartError> {
+    pub(crate) async fn import(&mut self) -> Result<(), StartError> {
         let config = self.config;
         let runtime = self.runtime;
         let disk = runtime.disk();

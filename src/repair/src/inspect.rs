@@ -4,9 +4,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use mainstay_config::texts;
-use mainstay_datadir::findings::{self, Finding, Repair};
+use mainstay_datadir::findings::{Finding, Repair, self};
 use mainstay_datadir::salvage::{Loss, has_store};
-use mainstay_datadir::{self as datadir, BootError, Booted, replay, report};
+use mainstay_datadir::{BootError, Booted, replay, report, self as datadir};
 use mainstay_identity::{Ban, EMPTY_ORIGIN, Files, Report};
 use mainstay_runtime::{Lock, timeout};
 use mainstay_store::machine::Reader;
@@ -26,14 +26,14 @@ const VERIFY_TIME: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The content of the data directory.
-pub(super) struct Found {
-    pub(super) files: Files,
+pub(crate) struct Found {
+    pub(crate) files: Files,
     /// The part of the member's report that comes from the directory.
-    pub(super) report: Report,
+    pub(crate) report: Report,
     /// The member, if it could run.
-    pub(super) booted: Option<Booted>,
+    pub(crate) booted: Option<Booted>,
     /// The error that shows which part is lost, if one is.
-    pub(super) loss: Option<StartError>,
+    pub(crate) loss: Option<StartError>,
 }
 
 impl Found {
@@ -53,7 +53,7 @@ impl Recovery<'_> {
     /// # Errors
     /// If the directory cannot be used although its data may be intact, for example for lack of
     /// permission.
-    pub(super) async fn inspect(&mut self) -> Result<Found, StartError> {
+    pub(crate) async fn inspect(&mut self) -> Result<Found, StartError> {
         let disk = &*self.runtime.disk();
         let paths = &self.repairs.paths;
         let mut found = match self.open_patiently().await {
@@ -257,7 +257,7 @@ impl Recovery<'_> {
     }
 
     /// Reads the member from its files, whatever is recorded about them.
-    pub(super) async fn boot(&mut self) -> Result<Booted, StartError> {
+    pub(crate) async fn boot(&mut self) -> Result<Booted, StartError> {
         let disk = &*self.runtime.disk();
         let paths = &self.repairs.paths;
         let lock = Lock::new(self.lock.clone());

@@ -26,18 +26,19 @@ use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId};
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
+use crate::hex;
 use super::recovery::{Obstacle, Recovery};
-use super::{StartError, discovery, hex};
+use super::{StartError, discovery};
 
 /// The timeout of a `Rejoin` call. In that time, the leader calls this member back to verify its
 /// address, and commits the replacement.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The initial members, each with its name and its peer URLs.
-pub(super) type Initial = Vec<(String, Vec<String>)>;
+pub(crate) type Initial = Vec<(String, Vec<String>)>;
 
 /// Returns the members in `--initial-cluster`.
-pub(super) fn initial_members(config: &Config) -> Initial {
+pub(crate) fn initial_members(config: &Config) -> Initial {
     // With DNS discovery, leave all names empty. Members do not know each other's names, but must
     // write identical bootstrap entries. Each publishes its name later.
     let name = |name: &String| if config.discovery_srv.is_empty() { name } else { "" }.to_owned();
@@ -45,7 +46,7 @@ pub(super) fn initial_members(config: &Config) -> Initial {
 }
 
 /// Returns the ids that a bootstrap of `initial` gives, or `None` if the flags allow none.
-pub(super) fn founding(config: &Config, initial: &Initial) -> Option<Founding> {
+pub(crate) fn founding(config: &Config, initial: &Initial) -> Option<Founding> {
     let token = &config.initial_cluster_token;
     let own = bootstrap_member_id(&texts(config.initial_self()?), token);
     let (cluster, conf, _) = bootstrap_entries(initial, token).ok()?;
@@ -54,7 +55,7 @@ pub(super) fn founding(config: &Config, initial: &Initial) -> Option<Founding> {
 
 impl Recovery<'_> {
     /// Creates the member that the flags describe. `peer` has already begun that cluster.
-    pub(super) async fn bootstrap(
+    pub(crate) async fn bootstrap(
         &mut self,
         own: &Report,
         peer: Option<&Report>,
@@ -82,7 +83,7 @@ impl Recovery<'_> {
     }
 
     /// Creates an empty cluster of only this member, which the others then rejoin.
-    pub(super) async fn bootstrap_alone(
+    pub(crate) async fn bootstrap_alone(
         &mut self,
         own: &Report,
         origin: HistoryName,
@@ -99,7 +100,7 @@ impl Recovery<'_> {
     }
 
     /// Creates a member with the unused id that `peer` lists for it.
-    pub(super) async fn join(&mut self, own: &Report, peer: &Report) -> Result<(), Obstacle> {
+    pub(crate) async fn join(&mut self, own: &Report, peer: &Report) -> Result<(), Obstacle> {
         let id = peer.seat_at(&own.peer_urls).expect("the peer has a vacancy").id;
         check_level(peer, self.config)?;
         self.reserve_store(None).await?;
@@ -109,7 +110,7 @@ impl Recovery<'_> {
 
     /// Asks `leader` for a new member id, and creates a member with it. `cause` is what made the
     /// repair necessary. A new member, which has lost nothing, has none.
-    pub(super) async fn rejoin(
+    pub(crate) async fn rejoin(
         &mut self,
         own: &Report,
         leader: &Report,
@@ -333,7 +334,7 @@ impl Recovery<'_> {
 
     /// Ends the creation of a member whose files are complete, even if that was in an earlier
     /// start.
-    pub(super) async fn end_creation(&self) -> std::io::Result<()> {
+    pub(crate) async fn end_creation(&self) -> std::io::Result<()> {
         let now = self.runtime.wall().as_secs();
         self.repairs.update(|record| *record = record_of_new_member(record.clone(), now)).await?;
         rebuild::end_request(&*self.runtime.disk(), &self.repairs.paths)

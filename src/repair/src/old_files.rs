@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use mainstay_datadir::quarantine;
+use mainstay_member::maintenance::Periodic;
 use tracing::warn;
-
-use super::Periodic;
 
 /// How soon the metrics notice that a folder is gone.
 const INTERVAL: Duration = Duration::from_secs(5);

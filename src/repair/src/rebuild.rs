@@ -16,7 +16,7 @@ use mainstay_datadir::rebuild::{LogOutline, self};
 use mainstay_identity::Comparison::Forked;
 use mainstay_identity::{History, Report};
 use mainstay_member::disk_space::Shares;
-use mainstay_member::driver::{Destination, Incoming, Label};
+use mainstay_member::driver::{Destination, Incoming, Label, budget_bytes};
 use mainstay_member::outbox::STALL_MAX;
 use mainstay_peer::transport::{client_at, show_life};
 use mainstay_peer::{PARTS_HEADER, TRANSFER_HEADER, number_in};
@@ -31,8 +31,7 @@ use mainstay_types::Index;
 use tonic::{Request, Status, Streaming};
 use tracing::{info, warn};
 
-use super::assemble::budget_bytes;
-use super::hex;
+use crate::hex;
 use super::recovery::{Obstacle, Recovery};
 
 /// How long to wait for the beginning of a copy.
@@ -71,7 +70,7 @@ impl Partial {
 impl Recovery<'_> {
     /// Makes one attempt to replace the store with the copy of one of the `sources`, or failing
     /// that, with one built from this member's own rows. `reason` is saved in the repair record.
-    pub(super) async fn rebuild(
+    pub(crate) async fn rebuild(
         &mut self,
         own: &Report,
         sources: &[&Report],
@@ -154,7 +153,7 @@ impl Recovery<'_> {
 
     /// Asks each of the `sources` in turn for a copy of its state, and returns the first usable
     /// one.
-    pub(super) async fn copy_from(
+    pub(crate) async fn copy_from(
         &self,
         sources: &[&Report],
         identity: &LogOutline,
@@ -181,7 +180,7 @@ impl Recovery<'_> {
     }
 
     /// Reads the member's identity from the WAL. That is slow, so the result is cached.
-    pub(super) fn identity(&mut self) -> Result<LogOutline, BootError> {
+    pub(crate) fn identity(&mut self) -> Result<LogOutline, BootError> {
         if let Some(identity) = self.identity {
             return Ok(identity);
         }

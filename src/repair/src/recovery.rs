@@ -35,7 +35,6 @@ use mainstay_wal::WalOptions;
 use tracing::{info, warn};
 
 use super::StartError;
-use super::early_ports::Port;
 use super::inspect::Found;
 use super::new_member::{Initial, founding, initial_members};
 use super::survey::Peers;
@@ -46,50 +45,52 @@ const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// How many times a member decides in a row, at most, before it reads its damaged data again.
 const ROUNDS_MAX: u32 = 64;
 
+/// Makes the client and metrics ports answer health probes while the member waits.
+pub type AnswerProbes<'a> = Box<dyn FnMut() + Send + Sync + 'a>;
+
 /// The state of a starting member while it imports, creates, repairs or opens its data directory.
-pub(super) struct Recovery<'a> {
-    pub(super) config: &'a Config,
-    pub(super) runtime: &'a Runtime,
-    pub(super) repairs: &'a Arc<Repairs>,
+pub(crate) struct Recovery<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) runtime: &'a Runtime,
+    pub(crate) repairs: &'a Arc<Repairs>,
     /// The settings with which it dials its peers.
-    pub(super) tls: Option<Arc<ClientTls>>,
-    pub(super) audit: Audit,
-    pub(super) log_options: WalOptions,
-    pub(super) settings: Settings,
+    pub(crate) tls: Option<Arc<ClientTls>>,
+    pub(crate) audit: Audit,
+    pub(crate) log_options: WalOptions,
+    pub(crate) settings: Settings,
     /// What only this process knows. [`Recovery::notes`] adds what is on the disk.
-    pub(super) notes: Notes,
+    pub(crate) notes: Notes,
     /// The members of a new cluster. Empty while a discovery service has not named them.
-    pub(super) initial: Initial,
+    pub(crate) initial: Initial,
     /// The URLs of the peers that have called, or that the directory or another peer has listed.
-    pub(super) heard: BTreeSet<String>,
+    pub(crate) heard: BTreeSet<String>,
     /// Caches the result of `Recovery::identity`, which has to read the WAL.
-    pub(super) identity: Option<rebuild::LogOutline>,
-    pub(super) has_read_twice: bool,
-    pub(super) has_failed_to_lead: bool,
-    pub(super) began: Instant,
-    pub(super) lock: Arc<Lock>,
+    pub(crate) identity: Option<rebuild::LogOutline>,
+    pub(crate) has_read_twice: bool,
+    pub(crate) has_failed_to_lead: bool,
+    pub(crate) began: Instant,
+    pub(crate) lock: Arc<Lock>,
     /// Where the directory lay when it was locked.
-    pub(super) place: Place,
-    /// The client and metrics ports, which answer health probes while the member waits.
-    probe_ports: Vec<&'a mut Port>,
+    pub(crate) place: Place,
+    answer_probes: AnswerProbes<'a>,
 }
 
 /// A member that may run.
-pub(super) struct Opened {
-    pub(super) booted: Booted,
+pub(crate) struct Opened {
+    pub(crate) booted: Booted,
     /// The settings with which the running member checks its identity.
-    pub(super) settings: Settings,
+    pub(crate) settings: Settings,
 }
 
 /// What one decision was based on, and what it says.
-pub(super) struct Round<'a> {
-    pub(super) own: &'a Report,
-    pub(super) peers: &'a Peers,
-    pub(super) decision: Decision<'a>,
+pub(crate) struct Round<'a> {
+    pub(crate) own: &'a Report,
+    pub(crate) peers: &'a Peers,
+    pub(crate) decision: Decision<'a>,
 }
 
 /// Why a step has not happened.
-pub(super) enum Obstacle {
+pub(crate) enum Obstacle {
     /// A later attempt may succeed.
     Temporary(String),
     /// Only an operator can help with the repair.
@@ -121,13 +122,13 @@ impl From<StartError> for Obstacle {
 
 impl<'a> Recovery<'a> {
     /// Locks the data directory.
-    pub(super) fn new(
+    pub(crate) fn new(
         config: &'a Config,
         runtime: &'a Runtime,
         repairs: &'a Arc<Repairs>,
         tls: Option<Arc<ClientTls>>,
         audit: Audit,
-        probe_ports: Vec<&'a mut Port>,
+        answer_probes: AnswerProbes<'a>,
     ) -> Result<Self, StartError> {
         let disk = &*runtime.disk();
         let paths = &repairs.paths;
@@ -152,12 +153,12 @@ impl<'a> Recovery<'a> {
             began: runtime.now(),
             lock,
             place: place(config, runtime),
-            probe_ports,
+            answer_probes,
         })
     }
 
     /// Opens the data directory, after any import or repair that it needs.
-    pub(super) async fn run(mut self) -> Result<Opened, StartError> {
+    pub(crate) async fn run(mut self) -> Result<Opened, StartError> {
         self.load_record().await?;
         self.import().await?;
         self.prepare().await;
@@ -196,7 +197,7 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    pub(super) async fn load_record(&self) -> Result<(), StartError> {
+    pub(crate) async fn load_record(&self) -> Result<(), StartError> {
         self.repairs.load().await.map_err(|_| StartError::Stopped(StopReason::Stopped))
     }
 
@@ -239,7 +240,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Returns everything that is known about the directory, apart from the member's files.
-    pub(super) fn notes(&self) -> Notes {
+    pub(crate) fn notes(&self) -> Notes {
         let disk = self.runtime.disk();
         let record = self.repairs.record();
         let names = disk.list(&self.config.data_dir).unwrap_or_default();
@@ -299,7 +300,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Returns the error for a blank member that has had data.
-    pub(super) fn lost(&self, round: &Round<'_>) -> StartError {
+    pub(crate) fn lost(&self, round: &Round<'_>) -> StartError {
         let seat = round.decision.peer.and_then(|it| it.seat_at(&round.own.peer_urls));
         let by_flags = self.settings.founding.as_ref().map(|it| it.own);
         StartError::Known(seat.map(|it| it.id).or(by_flags).unwrap_or_default().0)
@@ -318,15 +319,13 @@ impl<'a> Recovery<'a> {
     }
 
     /// Starts answering health probes, and publishes `repair` as the one in progress.
-    pub(super) fn show(&mut self, repair: Option<Repair>) {
+    pub(crate) fn show(&mut self, repair: Option<Repair>) {
         self.answer_probes();
         self.repairs.show(repair);
     }
 
-    pub(super) fn answer_probes(&mut self) {
-        for port in &mut self.probe_ports {
-            port.answer_probes(self.runtime, self.repairs);
-        }
+    pub(crate) fn answer_probes(&mut self) {
+        (self.answer_probes)();
     }
 }
 

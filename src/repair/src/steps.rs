@@ -16,7 +16,7 @@ use super::survey::{DEFAULT_URL, Silent};
 
 impl Recovery<'_> {
     /// Carries out any step but `Open`. After `Ok`, the directory must be read again.
-    pub(super) async fn carry_out(
+    pub(crate) async fn carry_out(
         &mut self,
         round: &Round<'_>,
         found: &mut Found,
@@ -90,7 +90,7 @@ impl Recovery<'_> {
     }
 
     /// Records that the member must not run with its data directory.
-    pub(super) async fn condemn(&self, finding: Finding, reason: &str) -> Result<(), Obstacle> {
+    pub(crate) async fn condemn(&self, finding: Finding, reason: &str) -> Result<(), Obstacle> {
         warn!(?finding, reason, "this member must not go on with its data directory");
         // A fork can end, and a store with other keys must not serve again then.
         if finding == Finding::Forked && self.repairs.finding() == Some(Finding::Diverged) {
@@ -259,7 +259,7 @@ fn is_repair(round: &Round<'_>) -> bool {
 }
 
 /// Returns the repair that a member needs if it cannot run.
-pub(super) fn repair_of(own: &Report) -> Repair {
+pub(crate) fn repair_of(own: &Report) -> Repair {
     let keeps_id = own.holds.lacks_only_store() && own.order.is_none();
     if keeps_id { Repair::Rebuild } else { Repair::Rejoin }
 }

@@ -17,7 +17,7 @@ use tonic::Code;
 use super::recovery::Recovery;
 
 /// The default of `--initial-advertise-peer-urls`.
-pub(super) const DEFAULT_URL: &str = "http://localhost:2380";
+pub(crate) const DEFAULT_URL: &str = "http://localhost:2380";
 
 /// The limit on peer URLs learned during a start. Any caller of the peer port can add some.
 const HEARD_MAX: usize = 128;
@@ -31,16 +31,16 @@ const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The responses of one round.
 #[derive(Default)]
-pub(super) struct Peers {
-    pub(super) reports: Vec<Report>,
-    pub(super) silent: Vec<Silent>,
+pub(crate) struct Peers {
+    pub(crate) reports: Vec<Report>,
+    pub(crate) silent: Vec<Silent>,
 }
 
 /// A URL that has not responded.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Silent {
-    pub(super) url: String,
-    pub(super) error: String,
+pub(crate) struct Silent {
+    pub(crate) url: String,
+    pub(crate) error: String,
 }
 
 impl Peers {
@@ -62,7 +62,7 @@ impl Peers {
 impl Recovery<'_> {
     /// Asks every peer that the flags or the directory name, that has called, or that another peer
     /// has listed.
-    pub(super) async fn survey(&mut self, own: &Report) -> Peers {
+    pub(crate) async fn survey(&mut self, own: &Report) -> Peers {
         // A member that has lost both its WAL and its store id does not know which seat is its own.
         let is_alone = own.member.0 == 0 && own.seats.len() == 1;
         let others = own.seats.iter().filter(|it| it.id != own.member && !is_alone);
@@ -163,7 +163,7 @@ impl Recovery<'_> {
     }
 
     /// Returns the URLs of all known peers.
-    pub(super) fn peer_urls(&mut self) -> Vec<String> {
+    pub(crate) fn peer_urls(&mut self) -> Vec<String> {
         if self.heard.len() > HEARD_MAX {
             // Forgetting all URLs is safe, because real peers keep calling.
             self.heard.clear();
@@ -179,7 +179,7 @@ impl Recovery<'_> {
     /// Returns this member's peer URLs as `--initial-cluster` spells them, which may differ from
     /// the advertised ones. Falls back to the advertised URLs if that entry is missing or the
     /// default.
-    pub(super) fn own_urls(&self) -> Vec<String> {
+    pub(crate) fn own_urls(&self) -> Vec<String> {
         let listed = self.config.initial_self().map(texts).filter(|urls| *urls != [DEFAULT_URL]);
         listed.unwrap_or_else(|| texts(&self.config.initial_advertise_peer_urls))
     }

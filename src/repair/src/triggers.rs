@@ -1,5 +1,5 @@
 //! The part of a repair that a running member does. It decides when to stop, and its next start
-//! does the repair (`start/recovery.rs`).
+//! does the repair ([`crate::recovery`]).
 //!
 //! A member that can still serve leaves only if a peer has an undamaged store, and the others keep
 //! a quorum without it.
@@ -10,15 +10,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_datadir::findings::{Finding, Repair};
+use mainstay_member::driver::event::Replication;
+use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::Periodic;
+use mainstay_member::maintenance::corruption::{Responses, hash_keys, pause};
 use mainstay_metrics::stats::Verdict;
 use mainstay_store::cluster::Change;
 use mainstay_types::{Index, NodeId, hex};
 use tracing::{info, warn};
-
-use crate::driver::event::Replication;
-use crate::frontend::LocalMember;
-use super::Periodic;
-use super::corruption::{Responses, hash_keys, pause};
 
 /// How often the tasks check the member's state.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -30,7 +30,7 @@ fn awaits_founders(round: &Round<'_>) -> bool {
 
 impl Recovery<'_> {
     /// Says what the member waits for.
-    pub(super) fn explain(&self, wait: Wait, round: &Round<'_>) -> String {
+    pub(crate) fn explain(&self, wait: Wait, round: &Round<'_>) -> String {
         let reason = wait.reason();
         let silent = Vec::from_iter(round.peers.silent.iter().map(|it| it.url.as_str())).join(", ");
         let detail = match wait {
@@ -55,7 +55,7 @@ impl Recovery<'_> {
     ///
     /// # Errors
     /// If a volume was mounted in the meantime, so that the member must start again to lock it.
-    pub(super) async fn wait(
+    pub(crate) async fn wait(
         &mut self,
         round: &Round<'_>,
         loss: Option<&StartError>,
@@ -121,7 +121,7 @@ impl Recovery<'_> {
     }
 
     /// Returns the error for a repair that only an operator can make.
-    pub(super) fn give_up(&self, found: Found, round: &Round<'_>, why: &str) -> StartError {
+    pub(crate) fn give_up(&self, found: Found, round: &Round<'_>, why: &str) -> StartError {
         let has_finding = self.repairs.finding().is_some();
         let has_had_data = round.own.holds.is_blank() && !round.own.holds.is_fresh();
         let error = match found.loss {

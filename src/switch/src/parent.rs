@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_config::{ClusterState, Config, texts};
-use mainstay_datadir::import::{self, Import, ImportError};
+use mainstay_datadir::import::{Import, ImportError, self};
 use mainstay_datadir::live_etcd::{Inspection, Preparation};
 use mainstay_datadir::report::of_remains;
-use mainstay_datadir::{self as datadir, DataDirPaths, exchange};
+use mainstay_datadir::{DataDirPaths, exchange, self as datadir};
 use mainstay_identity::Seat;
-use mainstay_identity::switch::{
-    Attempt, Ballot, Facts, INDEX_GAP, Promise, Stage, Status, Step, way_in,
-};
+use mainstay_identity::switch::{Attempt, Ballot, Facts, INDEX_GAP, Promise, Stage, Status, Step, way_in};
 use mainstay_net::Serving;
+use mainstay_repair::import::options as import_options;
+use mainstay_repair::survey::read_etcd;
 use mainstay_runtime::{Disk, LogLimit, Runtime};
-use mainstay_server::{Certificates, StartError, import_options, read_etcd, side_ports};
+use mainstay_server::{Certificates, StartError, side_ports};
 use mainstay_store::cluster::Version;
 use mainstay_store::machine::backup::Outline;
 use mainstay_types::Index;
@@ -29,11 +29,8 @@ use tracing::{info, warn};
 
 use super::board::Survey;
 use super::etcd_view::{View, Viewer};
-use super::pending::{self, Pending};
-use super::{
-    Board, Launcher, POLL, REPEAT, alarm, conversion, fitting_minor, locked, replace_advice,
-    required_auth, restart,
-};
+use super::pending::{Pending, self};
+use super::{Board, Launcher, POLL, REPEAT, alarm, conversion, fitting_minor, locked, replace_advice, required_auth, restart};
 
 /// How often the parent looks at etcd's database. etcd commits at the same rate.
 const GLANCE: Duration = Duration::from_millis(100);

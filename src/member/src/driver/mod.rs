@@ -72,7 +72,7 @@ use mainstay_watch::Hub;
 pub use membership::logging::log_changes;
 pub(crate) use requests::backpressure::Proposed;
 pub(crate) use requests::pending::CHANGE_TIMEOUT;
-pub use settings::{Settings, peer_addresses};
+pub use settings::{budget_bytes, Settings, peer_addresses};
 pub use snapshots::checkpoints::Label;
 pub use snapshots::{Destination, Incoming, IncomingError};
 use mainstay_errors::ServeError;

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use mainstay_audit::Audit;
 use mainstay_budget::Budget;
+use mainstay_config::Config;
 use mainstay_datadir::DataDirPaths;
 use mainstay_metrics::Metrics;
 use mainstay_raft as raft;
 use mainstay_repair_state::Repairs;
+use mainstay_runtime::Runtime;
 use mainstay_store::cluster::Membership;
 use mainstay_types::NodeId;
 
@@ -86,4 +88,10 @@ pub fn peer_addresses(membership: &Membership, own: NodeId) -> BTreeMap<NodeId, 
         .filter(|member| member.id != own)
         .map(|member| (member.id, PeerAddress { urls: member.peer_urls.clone() }))
         .collect()
+}
+
+/// Returns the size of the memory budget: the configured value, or a default based on the machine's
+/// memory.
+pub fn budget_bytes(config: &Config, runtime: &Runtime) -> usize {
+    config.memory_budget_bytes.unwrap_or_else(|| Budget::default_bytes(runtime.memory()))
 }

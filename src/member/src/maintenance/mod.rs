@@ -5,10 +5,6 @@
 //! - [`auto_backup`] saves backups in a directory.
 //! - [`disk_monitor`] checks the free disk space, and raises and clears the NOSPACE alarm.
 //! - [`corruption`] compares the keys of the members.
-//! - [`repair_triggers`] decides when the member stops for a repair, and promotes members that
-//!   rejoin.
-//! - [`old_files`] watches the quarantine, and deletes what has expired.
-//! - [`identity`] checks that the member still belongs to its cluster.
 //! - [`first_level`] gives a new cluster its first format level.
 //! - [`settings`] compares the settings that must be equal on all members.
 //! - [`erasure`] erases compacted values from the member's files.
@@ -24,10 +20,7 @@ pub mod disk_monitor;
 pub mod erasure;
 pub mod first_level;
 pub mod health_monitor;
-pub mod identity;
-pub mod old_files;
 mod periodic;
-pub mod repair_triggers;
 pub mod scrub;
 pub mod settings;
 

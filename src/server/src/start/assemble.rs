@@ -13,7 +13,7 @@ use mainstay_config::{Config, Feature, texts};
 use mainstay_datadir::{Booted, self as datadir};
 use mainstay_member::authentication::{Authentication, TokenKind};
 use mainstay_member::disk_space::{DiskSpace, Shares, self};
-use mainstay_member::driver::{Channels, Driver, Event, Loaded, Settings};
+use mainstay_member::driver::{Channels, Driver, Event, Loaded, Settings, budget_bytes};
 use mainstay_member::frontend::{ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls};
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::outbox::Outbox as _;
@@ -23,6 +23,7 @@ use mainstay_peer::forward::Forward;
 use mainstay_peer::inbox::PeerInbox;
 use mainstay_peer::transport::{Dialling, Silence, Transport};
 use mainstay_peer::{Hello, Inbox};
+use mainstay_repair::StartError;
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
 use mainstay_store::lease::ClockOptions;
@@ -32,7 +33,7 @@ use mainstay_types::{FormatLevel, Revision};
 use mainstay_watch::{BatchBuilder, CatchUpBatch, Hub, Plan, catch_up};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::{StartError, shared_settings};
+use super::shared_settings;
 
 /// The number of random bits appended to the boot number, which distinguishes the request ids of
 /// different starts. Every log entry carries that number, so more bits would make the log larger.
@@ -221,12 +222,6 @@ fn start_hub(runtime: &Runtime, reader: &Reader, budget: &Budget) -> Arc<Mutex<H
     start_catching_up(runtime, &hub, reader, unsynced);
     start_expiring_guards(runtime, &hub);
     hub
-}
-
-/// Returns the size of the memory budget: the configured value, or a default based on the machine's
-/// memory.
-pub(super) fn budget_bytes(config: &Config, runtime: &Runtime) -> usize {
-    config.memory_budget_bytes.unwrap_or_else(|| Budget::default_bytes(runtime.memory()))
 }
 
 fn budget(config: &Config, runtime: &Runtime) -> Budget {

@@ -13,14 +13,10 @@ use mainstay_config::{Config, TlsSettings, TlsVersion, Url};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_net::Security;
+use mainstay_repair::StartError;
 use mainstay_runtime::{Executor, Runtime, latest};
 use mainstay_store::cluster::Membership;
-use mainstay_tls::{
-    self as tls, Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, RevokedIds, ServerTls,
-    ServerTlsOptions,
-};
-
-use super::StartError;
+use mainstay_tls::{Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, RevokedIds, ServerTls, ServerTlsOptions, self as tls};
 
 /// How soon the open connections of a revoked certificate are closed.
 const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,12 +7,13 @@
 use std::time::Duration;
 
 use mainstay_member::frontend::{HashOf, LocalMember};
-use mainstay_member::maintenance::{corruption, repair_triggers};
+use mainstay_member::maintenance::corruption;
 use mainstay_metrics::stats::Verdict;
+use mainstay_repair::{StartError, triggers as repair_triggers};
 use mainstay_types::Origin;
 use tracing::{info, warn};
 
-use super::{StartError, hex};
+use super::hex;
 
 /// How long to wait for a peer's hash. The value is etcd's.
 const PEER_TIMEOUT: Duration = Duration::from_secs(7);

@@ -5,7 +5,7 @@
 //!
 //! The order is the same as in etcd:
 //! - Listen on all ports. If a port is in use, the start fails before it changes the disk.
-//! - Read the disk, and [`import`] or repair it if necessary ([`recovery`]).
+//! - Read the disk, and import or repair it if necessary (`mainstay-repair`).
 //! - Serve peers.
 //! - Publish this member through the log.
 //! - Serve clients. By then, the member has applied everything that a quorum had committed before,
@@ -23,46 +23,34 @@ use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::settings;
 use mainstay_member::status::StopReason;
 use mainstay_net::grpc::traces::Tracer;
+use mainstay_repair::boot::boot;
+use mainstay_repair::{addresses, finish, remedy};
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::{BoxFuture, Runtime};
 use mainstay_store::auth::ROOT;
 use tracing::{info, warn};
 
 use self::assemble::{Assembled, assemble};
-use self::boot::boot;
 pub use self::certificates::{Certificates, files_that_etcd_reads_differently};
 use self::corrupt_check::corrupt_check;
-pub use self::error::StartError;
-pub use self::import::options as import_options;
+pub use mainstay_repair::StartError;
+use mainstay_repair::recovery::{Opened, Recovery};
+
 use self::ports::{Listeners, Services};
 use self::publish::publish;
-pub use self::recovery::place;
-use self::recovery::{Opened, Recovery};
 pub use self::running::Server;
 use self::running::{MemberName, stop_of};
 pub use self::staged::run_staged;
-pub use self::survey::read_etcd;
 pub use self::tokens::token_kind;
 
-mod addresses;
 mod assemble;
-mod boot;
 mod certificates;
 mod client_ports;
 mod corrupt_check;
-mod discovery;
 mod early_ports;
-mod error;
 mod expiry;
-mod finish;
-mod import;
-mod inspect;
-mod new_member;
 mod ports;
 mod publish;
-mod rebuild;
-mod recovery;
-mod remedy;
 mod running;
 mod services;
 mod shared_settings;
@@ -70,14 +58,11 @@ pub mod side_ports;
 mod srv;
 mod staged;
 mod startup_log;
-mod steps;
-mod survey;
 mod tasks;
 #[cfg(test)]
 mod tests;
 mod tokens;
 mod traces;
-mod waiting;
 
 /// Starts a member and returns when it serves clients.
 ///
@@ -183,8 +168,9 @@ async fn start_member(
     let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, recover));
     let mut ports = listeners.into_ports(&config, &runtime, &tls, &repairs, &audit);
     let add_remedy = |error| remedy::add(error, &config, has_store(&*runtime.disk(), &paths));
+    let probes = Box::new(|| ports.answer_probes(&runtime, &repairs));
     let recovery =
-        Recovery::new(&config, &runtime, &repairs, tls.dial.clone(), audit.clone(), ports.probed()).map_err(add_remedy)?;
+        Recovery::new(&config, &runtime, &repairs, tls.dial.clone(), audit.clone(), probes).map_err(add_remedy)?;
     let Opened { booted, settings } = boot(recovery).await.map_err(add_remedy)?;
     // Every peer that has called so far was rejected because this member was starting. From now
     // on, a call is only noted if the peer is starting itself, or disagrees with this member.

@@ -16,16 +16,17 @@ use mainstay_member::maintenance::health_monitor;
 use mainstay_net::grpc::Split;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_net::{Connections, Endpoint, Options, Serving, Threads, serve, serve_on};
+use mainstay_repair::StartError;
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Address, Listener, LogLimit, Runtime};
 use tracing::info;
 
+use super::Pages;
 use super::assemble::{Assembled, silence};
 use super::certificates::Certificates;
 use super::client_ports::{ClientPort, Traffic, client_ports};
 use super::early_ports::Port;
 use super::services::{client_api, client_grpc, client_http, http_service, peer_service};
-use super::{Pages, StartError};
 
 /// The file descriptors reserved for peer connections and files, out of reach of clients. The
 /// number is etcd's.
@@ -118,10 +119,12 @@ pub(super) struct ClientSocket {
 }
 
 impl Ports {
-    /// Returns the ports at which a supervisor may probe the member's health.
-    pub(super) fn probed(&mut self) -> Vec<&mut Port> {
+    /// Lets the metrics and client ports answer health probes.
+    pub(super) fn answer_probes(&mut self, runtime: &Runtime, repairs: &Arc<Repairs>) {
         let clients = self.clients.iter_mut().map(|it| &mut it.port);
-        self.metrics.iter_mut().chain(clients).collect()
+        for port in self.metrics.iter_mut().chain(clients) {
+            port.answer_probes(runtime, repairs);
+        }
     }
 }
 

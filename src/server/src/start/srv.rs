@@ -12,10 +12,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use mainstay_config::{Config, Url};
+use mainstay_repair::addresses::{LOOKUP_TIMEOUT, address_of};
 use mainstay_runtime::{Runtime, Service};
 use tracing::{info, warn};
-
-use super::addresses::{LOOKUP_TIMEOUT, address_of};
 
 /// Fills in `config.initial_cluster` from the SRV records. Returns `Some(domain)` if the peers'
 /// certificates must be verified against the SRV domain instead of their host names. That is the

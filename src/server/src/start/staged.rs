@@ -6,14 +6,15 @@ use mainstay_audit::Audit;
 use mainstay_config::Config;
 use mainstay_datadir::{DataDirPaths, exchange};
 use mainstay_member::frontend::LocalMember;
+use mainstay_repair::boot::boot;
+use mainstay_repair::recovery::{Opened, Recovery, place};
+use mainstay_repair::{StartError, remedy};
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::Runtime;
 
 use super::assemble::assemble;
-use super::boot::boot;
 use super::ports::{Listeners, Services};
-use super::recovery::{Opened, Recovery, place};
-use super::{Pages, Prepared, StartError, remedy, tasks, unless_stopped};
+use super::{Pages, Prepared, tasks, unless_stopped};
 
 /// Takes the steps of a real start, up to the peer ports, and runs the member until `examine`
 /// returns. It starts no task that repairs, compacts or makes backups. `real` has the settings of
@@ -41,7 +42,7 @@ pub async fn run_staged<T, F: Future<Output = Result<T, StartError>>>(
     let repairs = Arc::new(Repairs::new(runtime, &paths, config.auto_repair, recover));
     let audit = Audit::default();
     let ports = listeners.into_ports(&config, runtime, &tls, &repairs, &audit);
-    let mut recovery = Recovery::new(&config, runtime, &repairs, tls.dial.clone(), audit.clone(), Vec::new())?;
+    let mut recovery = Recovery::new(&config, runtime, &repairs, tls.dial.clone(), audit.clone(), Box::new(|| {}))?;
     // The state says where the directory will lie.
     recovery.place = place(real, runtime);
     let Opened { booted, .. } = boot(recovery).await?;

@@ -10,7 +10,8 @@ use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::auto_compaction::{Retention, self};
 use mainstay_member::maintenance::corruption::{Check, self};
 use mainstay_member::maintenance::scrub::Scrubber;
-use mainstay_member::maintenance::{Periodic, arbiter, auto_backup, auto_defrag, disk_monitor, erasure, first_level, health_monitor, identity, old_files, repair_triggers, settings};
+use mainstay_member::maintenance::{Periodic, arbiter, auto_backup, auto_defrag, disk_monitor, erasure, first_level, health_monitor, settings};
+use mainstay_repair::{identity, old_files, triggers as repair_triggers};
 use mainstay_runtime::{Executor, Runtime};
 use mainstay_tls::ClientTls;
 

@@ -5,12 +5,11 @@ use std::time::Duration;
 use mainstay_config::cli::read_duration;
 use mainstay_config::{AuthToken, Config};
 use mainstay_member::authentication::TokenKind;
+use mainstay_repair::StartError;
 use mainstay_runtime::Runtime;
 use mainstay_store::auth::jwt::Jwt;
 use mainstay_tls::Platform;
 use tracing::{error, warn};
-
-use super::StartError;
 
 /// The time to live of a signed token if its options do not set one.
 const SIGNED_TTL: Duration = Duration::from_secs(300);
