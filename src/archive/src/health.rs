@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use mainstay_client::Client;
-use mainstay_metrics::stats::units;
+use mainstay_stats::units;
 
 use crate::format::{Base, Position};
 use crate::reader::LostHistory;

@@ -5,6 +5,9 @@
 //! - The name of a command may be shortened to any unique prefix. The flags of a command may also
 //!   come before its name.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -12,8 +15,8 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-
-use crate::goflag;
+use mainstay_config::goflag;
+pub use mainstay_config::goflag::read_duration;
 
 /// The output of a command line that runs no command: a help text (code 0) or an error.
 pub struct Stop {
@@ -208,15 +211,6 @@ pub fn read_bool(value: &str) -> Result<bool, String> {
 pub fn read_integer(value: &str) -> Result<i64, String> {
     goflag::parse_int(value)
         .map_err(|error| format!("strconv.ParseInt: parsing {}: {error}", goflag::quote(value)))
-}
-
-/// Parses a duration in Go's syntax. A negative one becomes zero.
-///
-/// # Errors
-/// If the string is not a duration. The message is Go's.
-pub fn read_duration(value: &str) -> Result<Duration, String> {
-    let nanoseconds = goflag::parse_duration(value)?;
-    Ok(Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0)))
 }
 
 pub trait Args {

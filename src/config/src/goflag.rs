@@ -10,6 +10,7 @@
 //! duration.
 
 use std::fmt;
+use std::time::Duration;
 
 /// The flags of a program, and their values.
 pub(super) trait Flags {
@@ -306,6 +307,15 @@ fn is_printable(c: char) -> bool {
 pub(super) fn quote_list<T: ToString>(list: &[T]) -> String {
     let quoted: Vec<String> = list.iter().map(|text| quote(&text.to_string())).collect();
     format!("[{}]", quoted.join(" "))
+}
+
+/// Parses a duration in Go's syntax. A negative one becomes zero.
+///
+/// # Errors
+/// If the string is not a duration. The message is Go's.
+pub fn read_duration(value: &str) -> Result<Duration, String> {
+    let nanoseconds = parse_duration(value)?;
+    Ok(Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0)))
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@
 //!   in [`Config::check_bootstrap`], because a member with a log does not need them.
 //! - The server uses or rejects every flag, or behaves correctly without it (`flags`).
 //!
-//! The other command lines use clap ([`cli`]). It cannot parse Go's syntax, where
+//! The other command lines use clap (`mainstay-arguments`). It cannot parse Go's syntax, where
 //! `--auto-tls=false` is valid and `--auto-tls false` is not. It also cannot print Go's messages,
 //! and it does not report a flag that is also set in the environment.
 //!
@@ -39,7 +39,6 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod bootstrap;
-pub mod cli;
 mod dropped;
 mod environment;
 mod features;

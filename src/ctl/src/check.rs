@@ -16,15 +16,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
 use mainstay_client::Client;
-use mainstay_metrics::stats::Scrape;
-use mainstay_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
-};
+use mainstay_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use mainstay_runtime::{Executor, Instant};
 use mainstay_shell::cli::{Args, command, group, switch, text};
 use mainstay_shell::failure::{Failure, Outcome, exit};
 use mainstay_shell::words::prefix_range;
 use mainstay_shell::{Shell, print};
+use mainstay_stats::Scrape;
 use tokio::sync::mpsc;
 
 use super::defrag;

@@ -10,12 +10,12 @@ use mainstay_backups::restore;
 use mainstay_client::recover::{Members, Ordered, Pending, Silent, Survey};
 use mainstay_config::texts;
 use mainstay_identity::{Choice, Holds, Plan, Report, plan};
-use mainstay_metrics::stats::units;
 use mainstay_runtime::Runtime;
 use mainstay_shell::cli::{Args, command, list, switch, text};
 use mainstay_shell::failure::{Failure, Outcome, failed};
 use mainstay_shell::text::table;
 use mainstay_shell::{print, prompt};
+use mainstay_stats::units;
 use mainstay_tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_types::text::{printable, quoted};
 

@@ -6,18 +6,15 @@ use std::path::Path;
 use mainstay_raft::HardState;
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_store::codec::records;
 use mainstay_store::machine::{Machine, MachineOptions};
-use mainstay_wal::{self as wal, Wal, WalOptions};
+use mainstay_wal::{Wal, WalOptions, self as wal};
 
+use crate::records;
 use super::error::BootError;
 use super::format::{OLD_FOLDERS, check_format};
-use super::identity::{self, DirectoryId};
-use super::layout::{self, RECORDS};
-use super::{
-    DataDirPaths, LOG_MARK, Mark, NO_MARK, NewMember, RESTORE_MARK, RESTORED_MARK, exists,
-    findings, io, read_mark,
-};
+use super::identity::{DirectoryId, self};
+use super::layout::{RECORDS, self};
+use super::{DataDirPaths, LOG_MARK, Mark, NO_MARK, NewMember, RESTORED_MARK, RESTORE_MARK, exists, findings, io, read_mark};
 
 /// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime. The
 /// first result of `random` becomes the store id.

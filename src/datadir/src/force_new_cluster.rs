@@ -17,14 +17,14 @@ use mainstay_raft::{Entry, HardState, Payload, Restored};
 use mainstay_runtime::Disk;
 use mainstay_storage::StorageError;
 use mainstay_store::cluster::{Change, Member, Membership};
-use mainstay_store::codec::records;
 use mainstay_store::machine::{ApplyError, Machine, conf_change, terms};
 use mainstay_types::{NodeId, Revision, StoreId};
-use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
+use mainstay_wal::{Wal, WalBatch, WalOptions, self as wal};
 use tracing::warn;
 
-use super::identity::{self, DirectoryId};
-use super::quarantine::{self, Tag};
+use crate::records;
+use super::identity::{DirectoryId, self};
+use super::quarantine::{Tag, self};
 use super::{BootError, Booted, DataDirPaths, LOG_MARK, io, report};
 
 /// How many terms [`lead`] skips. Members that it has left behind may elect leaders of their own,

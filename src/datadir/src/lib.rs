@@ -82,6 +82,7 @@ pub mod owner;
 pub mod presence;
 pub mod quarantine;
 pub mod rebuild;
+pub mod records;
 pub mod replay;
 pub mod report;
 pub mod salvage;
@@ -90,11 +91,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_identity::Seat;
-use mainstay_raft::{self as raft, Restored};
+use mainstay_raft::{Restored, self as raft};
 use mainstay_runtime::{Disk, Lock};
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
-use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
+use mainstay_wal::{Wal, WalBatch, WalOptions, self as wal};
 use tracing::{info, warn};
 
 pub(crate) use self::creation::sync_above;
@@ -106,9 +107,9 @@ pub use self::error::BootError;
 pub use self::format::check_format;
 pub use self::identity::{NO_BACKUP, claim_log, is_db_file, is_mixed, log_owner};
 pub use self::layout::{DataDirPaths, has_member_files};
-use mainstay_store::codec::records;
 use mainstay_store::machine::{Machine, MachineOptions};
 
+use crate::records;
 use self::open_log::OpenedLog;
 
 /// A fresh member's identity and its cluster.

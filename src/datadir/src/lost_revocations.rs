@@ -12,10 +12,10 @@ use mainstay_command::{Certificate, Command, Op};
 use mainstay_raft::Payload;
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_store::codec::records;
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_wal as wal;
 
+use crate::records;
 use super::{BootError, DataDirPaths, exchange, io};
 
 /// The file in `snap`. It has a JSON object with the name of each certificate by its id.

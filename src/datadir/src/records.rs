@@ -1,9 +1,8 @@
 //! Conversions between Raft's data and the records of the log.
 
 use mainstay_raft::{Entry, HardState};
-use mainstay_wal::{self as wal, WalRecord};
-
-use super::messages;
+use mainstay_store::codec::messages;
+use mainstay_wal::{WalRecord, self as wal};
 
 pub fn record(entry: &Entry) -> WalRecord {
     let (kind, data) = messages::encode_payload(&entry.payload);

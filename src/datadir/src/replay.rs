@@ -11,12 +11,12 @@
 
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_store::codec::records;
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_types::LogPosition;
-use mainstay_wal::{self as wal, WalRecord};
+use mainstay_wal::{WalRecord, self as wal};
 use tracing::info;
 
+use crate::records;
 use super::force_new_cluster::flush;
 use super::rebuild::LogOutline;
 use super::salvage::{DATA_FILE, has_store};

@@ -6,11 +6,11 @@ use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_store::cluster::{Member, Membership};
-use mainstay_store::codec::records;
 use mainstay_store::machine::{Machine, MachineOptions, Reader, terms};
 use mainstay_types::{ClusterId, LogPosition, NodeId, StoreId, Term};
-use mainstay_wal::{self as wal, Recovered, Wal, WalOptions};
+use mainstay_wal::{Recovered, Wal, WalOptions, self as wal};
 
+use crate::records;
 use super::{BootError, Booted, DataDirPaths, io};
 
 /// Returns the member list.

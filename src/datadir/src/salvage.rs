@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_store::cluster::Version;
-use mainstay_store::codec::records;
 use mainstay_store::machine::backup::{Backup, BackupError, Piece};
 use mainstay_store::machine::{Machine, MachineError, MachineOptions};
 use mainstay_store::mvcc::StoreError;
 use mainstay_types::Index;
-use mainstay_wal::{self as wal, WalError};
+use mainstay_wal::{WalError, self as wal};
 
+use crate::records;
 use super::quarantine::{QUARANTINE, Tag};
 use super::{BootError, DataDirPaths, check_format, has_member_files, io};
 

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_client::{Client, Rejection};
-use mainstay_metrics::stats::Verdict;
 use mainstay_proto::etcdserverpb::{HashKvRequest, RangeRequest};
 use mainstay_shell::silence::Silence;
+use mainstay_stats::Verdict;
 use mainstay_types::NodeId;
 
 use super::probe::{Probe, Prober};

@@ -11,13 +11,13 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches};
 use futures_util::future::join_all;
 use mainstay_client::{Client, Error};
-use mainstay_metrics::stats::{Repair, Scrape, Stats};
 use mainstay_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use mainstay_runtime::Instant;
 use mainstay_shell::Shell;
 use mainstay_shell::cli::list;
 use mainstay_shell::failure::Outcome;
 use mainstay_shell::silence::Silence;
+use mainstay_stats::{Repair, Scrape, Stats};
 use tonic::Code;
 
 /// Defines `--metrics-endpoints`, which is needed if the members' client URLs do not serve

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ColorChoice, Command};
+use mainstay_arguments::{Args, duration, list, self as cli, switch, text};
 use mainstay_client::{Endpoint, servers};
-use mainstay_config::cli::{self, Args, duration, list, switch, text};
 use mainstay_net::{Change, Channel, ChannelOptions};
 use mainstay_runtime::{Address, BoxFuture, Listener, Runtime, Service};
 use mainstay_tls::{ClientTls, ClientTlsOptions, Platform};

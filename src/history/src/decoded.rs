@@ -2,16 +2,13 @@
 //! as objects.
 
 use clap::{ArgMatches, Command};
-use mainstay_kubernetes::{
-    Author, Content, FieldChange, Object, ObjectKey, Title, TooLarge, author, decode,
-    field_changes, is_probable, yaml,
-};
-use mainstay_metrics::stats::units::UNKNOWN;
+use mainstay_kubernetes::{Author, Content, FieldChange, Object, ObjectKey, Title, TooLarge, author, decode, field_changes, is_probable, yaml};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_shell::Shell;
 use mainstay_shell::cli::{Args, switch};
 use mainstay_shell::failure::{Failure, Outcome};
 use mainstay_shell::text::{base64, size};
+use mainstay_stats::units::UNKNOWN;
 use mainstay_types::text::printable;
 use serde_json::{Value, json};
 

@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use clap::{ArgMatches, Command};
 use mainstay_archive::Change;
 use mainstay_kubernetes::{ObjectKey, is_probable};
-use mainstay_metrics::stats::units::percent;
 use mainstay_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_shell::cli::{Args, arguments, command, integer, text};
 use mainstay_shell::failure::{Failure, Outcome};
 use mainstay_shell::text::{base64, columns, size};
 use mainstay_shell::{Shell, print};
+use mainstay_stats::units::percent;
 use mainstay_types::text::printable;
 use serde_json::{Value, json};
 

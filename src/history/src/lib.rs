@@ -22,10 +22,10 @@ use clap::{Arg, ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint, date};
 use mainstay_client::Client;
 use mainstay_command::KeyRange;
-use mainstay_metrics::stats::units::UNKNOWN;
 use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_stats::units::UNKNOWN;
 use mainstay_types::text::printable;
 use serde_json::{Value, json};
 

@@ -26,9 +26,9 @@ use std::fmt;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cbor4ii::core::Value as Cbor;
-use cbor4ii::core::dec::{self, Decode as _};
+use cbor4ii::core::dec::{Decode as _, self};
 use cbor4ii::core::utils::SliceReader;
-use mainstay_metrics::stats::units::size;
+use mainstay_stats::units::size;
 use serde_json::Value;
 
 pub use self::budget::TooLarge;

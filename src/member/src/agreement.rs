@@ -1,5 +1,5 @@
 //! The settings that must be equal on all members, and how those of the peers differ.
-//! `mainstay_metrics::stats::SHARED_SETTINGS` lists them.
+//! `mainstay_stats::SHARED_SETTINGS` lists them.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};

@@ -1,5 +1,5 @@
-//! The counters of a member, which any thread can read at any time, and the [`stats`] that tools
-//! compute from them.
+//! The counters of a member, which any thread can read at any time. `mainstay-stats` draws
+//! conclusions from them.
 //!
 //! A counter costs one atomic addition, and a histogram costs two. They need no lock and no
 //! allocation. A [`Family`] has a lock, so it is either used for rare events, or callers cache the
@@ -19,7 +19,6 @@ mod family;
 mod histogram;
 mod peers;
 mod requests;
-pub mod stats;
 mod versions;
 mod waits;
 
@@ -240,7 +239,7 @@ pub struct Metrics {
     pub last_backup: Gauge,
     /// When the next backup of `--backup-dir` is due, in seconds since 1970, or 0.
     pub backup_due: Gauge,
-    /// The number of leaders that this member had seen when the [window](stats::ELECTIONS_WINDOW)
+    /// The number of leaders that this member had seen when the `ELECTIONS_WINDOW`
     /// of recent elections began. It is subtracted from the current count to get the recent leader
     /// changes.
     pub old_leaders: Gauge,

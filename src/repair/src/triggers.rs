@@ -14,7 +14,7 @@ use mainstay_member::driver::event::Replication;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::corruption::{Responses, hash_keys, pause};
-use mainstay_metrics::stats::Verdict;
+use mainstay_stats::Verdict;
 use mainstay_store::cluster::Change;
 use mainstay_types::{Index, NodeId, hex};
 use tracing::{info, warn};

@@ -1,7 +1,7 @@
 //! The building blocks of a command's definition.
 
 use clap::Command;
-pub use mainstay_config::cli::*;
+pub use mainstay_arguments::*;
 
 /// The last line of every help text.
 pub const OPTIONS_HINT: &str = "Use \"mainstayctl options\" for a list of global \

@@ -1,11 +1,14 @@
 //! Computes the stats that people look at: rates, latencies, sizes, the busiest key prefixes, and
 //! what is wrong.
 //!
-//! The status page, `mainstayctl top` and `mainstayctl doctor` share this module, so they agree
+//! The status page, `mainstayctl top` and `mainstayctl doctor` share this crate, so they agree
 //! with each other. Its input is the page `/metrics`, so it works for etcd too. A value that a
 //! server does not report is `None`, never zero.
 //!
-//! This module does no I/O and reads no clock.
+//! This crate does no I/O and reads no clock.
+
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod health;
 mod prefixes;

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Depth, Inventory, Problem, Report, date, millis};
-use mainstay_metrics::stats::units;
 use mainstay_shell::cli::{Args, OPTIONS_HINT, command, switch};
 use mainstay_shell::failure::{Failure, Outcome};
 use mainstay_shell::{Shell, print};
+use mainstay_stats::units;
 use serde_json::json;
 
-use super::{Metric, period, prometheus, url};
 use crate::archives;
+use super::{Metric, period, prometheus, url};
 
 pub(super) fn definition() -> Command {
     command(

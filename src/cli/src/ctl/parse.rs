@@ -1,4 +1,4 @@
-//! The definition of the whole command line. `mainstay_config::cli` has the rules for reading it.
+//! The definition of the whole command line. `mainstay_arguments` has the rules for reading it.
 
 use std::ffi::OsString;
 

@@ -1,11 +1,11 @@
 //! An arbiter must apply whatever the other members admit, so its size bounds the cluster's.
 
-use mainstay_metrics::stats::units;
+use mainstay_stats::units;
 
-use super::Severity::Warning;
-use super::{Check, Facts, runbook};
 use crate::probe::Seen;
 use crate::supervisor::Action;
+use super::Severity::Warning;
+use super::{Check, Facts, runbook};
 
 /// Leases, users and roles should take at most this part of an arbiter's memory budget.
 const TABLES_SHARE_MAX: f64 = 0.5;

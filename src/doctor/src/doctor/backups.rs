@@ -13,17 +13,17 @@ use mainstay_archive::{Depth, Problem};
 use mainstay_backups::archives;
 use mainstay_client::{Client, Rejection};
 use mainstay_etcdfile::{FileError, FileRow, Image, key_row, rows};
-use mainstay_metrics::stats::units;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::OpenMode;
 use mainstay_shell::Shell;
 use mainstay_shell::silence::Silence;
+use mainstay_stats::units;
 
-use super::Severity::{self, Error, Warning};
-use super::{Check, Facts, Gap, quoted, runbook};
 use crate::probe::{Probe, Seen};
 use crate::supervisor::Action;
+use super::Severity::{Error, Warning, self};
+use super::{Check, Facts, Gap, quoted, runbook};
 
 /// Files with these extensions are ignored in the search for the newest backup. Backup jobs leave
 /// them beside their backups.

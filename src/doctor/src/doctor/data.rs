@@ -1,11 +1,11 @@
 //! The checks of the data: whether the members have the same keys, the alarms, and the quota.
 
-use mainstay_metrics::stats::{Verdict, units};
+use mainstay_stats::{Verdict, units};
 
-use super::Severity::{Error, Note, Warning};
-use super::{Check, Facts, Finding, Gap, runbook};
 use crate::probe::{Alarm, Seen};
 use crate::supervisor::Action;
+use super::Severity::{Error, Note, Warning};
+use super::{Check, Facts, Finding, Gap, runbook};
 
 /// Reports the members whose keys differ from the others', and those that could not be compared.
 pub(super) fn consistency(facts: &Facts, check: &mut Check) -> Result<(), Gap> {

@@ -16,7 +16,6 @@ use mainstay_client::Endpoint;
 use mainstay_client::recover::Survey;
 use mainstay_ctl::cluster::alarms;
 use mainstay_ctl::switch::status_beside;
-use mainstay_metrics::stats::{Scrape, Stats, Verdict, WINDOW};
 use mainstay_proto::admin::{ClientMemory, HeaviestClientsRequest};
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_runtime::timeout;
@@ -25,14 +24,15 @@ use mainstay_shell::globals::Globals;
 use mainstay_shell::pasted::access_flags;
 use mainstay_shell::silence::Silence;
 use mainstay_shell::{NAME, Shell};
+use mainstay_stats::{Scrape, Stats, Verdict, WINDOW};
 use mainstay_tls::Validity;
 use mainstay_types::NodeId;
 
-use super::backups::Backups;
-use super::{Gap, peer_ports, quoted, revocations, variable, volumes};
 use crate::consistency::{Comparison, compare};
 use crate::probe::{Probe, Prober, Seen};
 use crate::supervisor::{Supervisor, variable_of};
+use super::backups::Backups;
+use super::{Gap, peer_ports, quoted, revocations, variable, volumes};
 
 /// The time between the two probes.
 const OBSERVATION: Duration = Duration::from_secs(2);

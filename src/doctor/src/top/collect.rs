@@ -14,7 +14,6 @@ use std::time::Duration;
 use clap::ArgMatches;
 use futures_util::future::{BoxFuture, FutureExt};
 use mainstay_client::{Client, WatchSpec};
-use mainstay_metrics::stats::{Budget, Busy, Prefixes, Stats, Verdict, WINDOW};
 use mainstay_proto::admin::{ClientMemory, HeaviestClientsRequest};
 use mainstay_proto::etcdserverpb::LeaseLeasesRequest;
 use mainstay_runtime::Instant;
@@ -23,6 +22,7 @@ use mainstay_shell::cli::Args;
 use mainstay_shell::failure::Outcome;
 use mainstay_shell::silence::Silence;
 use mainstay_shell::words::prefix_range;
+use mainstay_stats::{Budget, Busy, Prefixes, Stats, Verdict, WINDOW};
 
 use crate::consistency::{Comparison, compare};
 use crate::probe::{Probe, Prober, Seen};

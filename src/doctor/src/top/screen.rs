@@ -1,7 +1,7 @@
 //! Draws a view. It fits into 80 columns, and a wider terminal gets more columns.
 
-use mainstay_metrics::stats::{Notice, Stats, units};
 use mainstay_runtime::timestamp;
+use mainstay_stats::{Notice, Stats, units};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};
@@ -9,8 +9,8 @@ use ratatui::style::Stylize;
 use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Row, Table, Widget};
 
-use super::collect::View;
 use crate::probe::{Alarm, Probe, Seen};
+use super::collect::View;
 
 /// From this terminal width on, two tables of prefixes fit side by side: by writes and by bytes.
 const WIDE: u16 = 130;

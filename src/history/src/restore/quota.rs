@@ -1,11 +1,11 @@
 //! Checks that the quota has room for the writes of a plan.
 
 use mainstay_kubernetes::restore::Entry;
-use mainstay_metrics::stats::Scrape;
 use mainstay_proto::etcdserverpb::StatusRequest;
 use mainstay_shell::cli::Args;
 use mainstay_shell::failure::{Outcome, failed};
 use mainstay_shell::text::size;
+use mainstay_stats::Scrape;
 use tonic::Code;
 
 use super::{Draft, Job, Plan, Target, way_to_keep};

@@ -15,14 +15,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mainstay_metrics::Waits;
-use mainstay_metrics::stats::ELECTIONS_WINDOW;
 use mainstay_runtime::{Instant, timestamp};
+use mainstay_stats::ELECTIONS_WINDOW;
 use mainstay_store::cluster::alarms::{CORRUPT, NOSPACE};
 use mainstay_types::NodeId;
 use tracing::{info, warn};
 
-use super::Periodic;
 use crate::frontend::LocalMember;
+use super::Periodic;
 
 /// How often the log repeats a problem that lasts.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(30);

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use mainstay_member::frontend::{HashOf, LocalMember};
 use mainstay_member::maintenance::corruption;
-use mainstay_metrics::stats::Verdict;
 use mainstay_repair::{StartError, triggers as repair_triggers};
+use mainstay_stats::Verdict;
 use mainstay_types::Origin;
 use tracing::{info, warn};
 

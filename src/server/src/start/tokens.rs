@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_config::cli::read_duration;
+use mainstay_config::goflag::read_duration;
 use mainstay_config::{AuthToken, Config};
 use mainstay_member::authentication::TokenKind;
 use mainstay_repair::StartError;

@@ -6,8 +6,8 @@
 
 use mainstay_config::ETCD_VERSION;
 use mainstay_member::frontend::LocalMember;
-use mainstay_metrics::stats::{Busy, Notice, Stats, Verdict, WINDOW, units};
 use mainstay_runtime::timestamp;
+use mainstay_stats::{Busy, Notice, Stats, Verdict, WINDOW, units};
 use mainstay_store::cluster::Member;
 use mainstay_types::NodeId;
 

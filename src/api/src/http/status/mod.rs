@@ -25,8 +25,8 @@ use bytes::Bytes;
 use mainstay_command::Event;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::{Periodic, corruption};
-use mainstay_metrics::stats::{Prefixes, Scrape, Stats, Verdict, WINDOW};
 use mainstay_runtime::{Executor, Instant};
+use mainstay_stats::{Prefixes, Scrape, Stats, Verdict, WINDOW};
 use mainstay_store::mvcc::{Budget, Store};
 use mainstay_types::Revision;
 

@@ -13,10 +13,10 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mainstay_datadir::records;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{Entry, HardState, LogRead, Ticket};
 use mainstay_runtime::{Executor, Runtime, Worker, buggify};
-use mainstay_store::codec::records;
 use mainstay_types::Index;
 use mainstay_wal::{Mark, Wal, WalBatch, WalError, WalRecord};
 
