@@ -9,16 +9,11 @@
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 use mainstay_tls::{ClientTlsOptions, PeerIdentity};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
-};
-use rustls::crypto::{
-    ActiveKeyExchange, CryptoProvider, GetRandomFailed, SecureRandom, SharedSecret,
-    SupportedKxGroup,
-};
+use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use rustls::crypto::{ActiveKeyExchange, CryptoProvider, GetRandomFailed, SecureRandom, SharedSecret, SupportedKxGroup};
 use rustls::{Error, NamedGroup, PeerMisbehaved};
 
 use crate::runtime::rng::Rng;
@@ -27,8 +22,11 @@ thread_local! {
     static STREAM: RefCell<Option<Rng>> = const { RefCell::new(None) };
 }
 
-/// Seeds this thread's TLS randomness for a new run.
+/// Seeds this thread's TLS randomness for a new run. The first call makes the seeded provider that
+/// of the whole process.
 pub fn begin(seed: u64) {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| provider().install_default().expect("nothing has used TLS before"));
     STREAM.set(Some(Rng::new(seed, "cryptography")));
 }
 
@@ -41,11 +39,11 @@ fn fill(bytes: &mut [u8]) {
     });
 }
 
-pub fn provider() -> CryptoProvider {
+fn provider() -> CryptoProvider {
     CryptoProvider {
         kx_groups: vec![&XorKeyExchange],
         secure_random: &Seeded,
-        ..mainstay_runtime::crypto_provider()
+        ..rustls::crypto::aws_lc_rs::default_provider()
     }
 }
 

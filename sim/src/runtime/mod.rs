@@ -221,10 +221,6 @@ impl System for SimRuntime {
         Instant(scale(self.time.elapsed() + cpu::spent(), self.rate, NOMINAL_RATE))
     }
 
-    fn cryptography(&self) -> rustls::crypto::CryptoProvider {
-        crate::runtime::crypto::provider()
-    }
-
     fn wall(&self) -> Duration {
         let clock = lock(&self.machine).clock;
         let elapsed = clock.frozen_at.unwrap_or_else(|| self.time.elapsed());

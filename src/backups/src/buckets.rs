@@ -30,8 +30,7 @@ const UPLOAD_BYTES_PER_SECOND: u64 = 50_000;
 /// Opens the bucket or directory at `url`. With `creates`, a missing local directory is created,
 /// readable only by its owner.
 pub fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<dyn Bucket>> {
-    // This fails only if a crypto provider is already installed, which is fine.
-    let _ = mainstay_runtime::crypto_provider().install_default();
+    mainstay_tls::cryptography::install();
     // Keep retries short: the archiver has its own, and an interactive user should see errors soon.
     let retry = RetryConfig {
         max_retries: 4,

@@ -49,7 +49,6 @@ use std::{fmt, io};
 
 use ::tokio::io::{AsyncRead, AsyncWrite};
 use ::tokio::sync::oneshot;
-use rustls::crypto::CryptoProvider;
 
 pub mod buggify;
 mod calendar;
@@ -219,11 +218,6 @@ pub trait System: Resolver + 'static {
 
     /// Connects to a listening socket. It has no timeout of its own.
     fn connect<'a>(&'a self, to: &'a Address) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
-
-    /// Returns the cryptography for TLS. In a simulation, its random numbers depend on the seed.
-    fn cryptography(&self) -> CryptoProvider {
-        crypto_provider()
-    }
 
     /// Returns the address of this machine for connections to other networks, or `None` if there is
     /// no default route.
@@ -721,11 +715,6 @@ pub fn yield_now() -> impl Future<Output = ()> {
     })
 }
 
-/// Returns aws-lc's cryptography for TLS, with random numbers from the kernel. A member uses
-/// [`System::cryptography`] instead, which a simulation can seed.
-pub fn crypto_provider() -> CryptoProvider {
-    rustls::crypto::aws_lc_rs::default_provider()
-}
 
 #[cfg(test)]
 mod tests {

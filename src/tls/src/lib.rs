@@ -29,6 +29,7 @@
 mod bundle;
 mod chain;
 mod crl;
+pub mod cryptography;
 mod followed;
 mod generate;
 mod identity;
@@ -118,7 +119,7 @@ pub struct Platform {
 impl Platform {
     /// Takes the crypto provider and the wall clock from a runtime.
     pub fn of(runtime: &Runtime) -> Self {
-        let cryptography = Arc::new(runtime.cryptography());
+        let cryptography = cryptography::current();
         let runtime = runtime.clone();
         Self { wall: Arc::new(move || runtime.wall()), cryptography, bundles: Arc::default() }
     }

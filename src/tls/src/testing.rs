@@ -102,7 +102,7 @@ pub fn platform() -> Platform {
     Platform {
         wall: Arc::new(|| Duration::from_secs(1_893_456_000)),
         bundles: Arc::default(),
-        cryptography: Arc::new(mainstay_runtime::crypto_provider()),
+        cryptography: crate::cryptography::current(),
     }
 }
 

@@ -33,7 +33,7 @@ fn verify_at(
     usage: Usage,
     now: UnixTime,
 ) -> Result<(), NoChain> {
-    let algorithms = mainstay_runtime::crypto_provider().signature_verification_algorithms;
+    let algorithms = crate::cryptography::current().signature_verification_algorithms;
     let between: Vec<_> = between.iter().map(|path| der(path)).collect();
     chain::verify(&der(leaf), &between, &[der(root)], now, usage, algorithms.all)
 }
@@ -109,7 +109,7 @@ fn intermediates_that_sign_each_other_do_not_keep_a_thread_busy() {
     // Without a limit on signatures, the search would verify the fifth power of this number.
     let between: Vec<_> = (1..100).map(middle).collect();
     let (leaf, _) = foreign.sign("leaf", &Ask { cn: "leaf", ..Ask::default() });
-    let algorithms = mainstay_runtime::crypto_provider().signature_verification_algorithms;
+    let algorithms = crate::cryptography::current().signature_verification_algorithms;
     let roots = [der(&root.ca_file())];
     let now = platform().unix_time();
     let verdict = chain::verify(&der(&leaf), &between, &roots, now, Usage::Client, algorithms.all);
@@ -120,7 +120,7 @@ fn intermediates_that_sign_each_other_do_not_keep_a_thread_busy() {
 fn a_changed_certificate_is_not_signed_any_more() {
     let root = Authority::new("root");
     let (leaf, _) = root.sign("leaf", &Ask { cn: "leaf", ..Ask::default() });
-    let algorithms = mainstay_runtime::crypto_provider().signature_verification_algorithms;
+    let algorithms = crate::cryptography::current().signature_verification_algorithms;
     let good = der(&leaf).as_ref().to_vec();
     let roots = [der(&root.ca_file())];
     let now = platform().unix_time();

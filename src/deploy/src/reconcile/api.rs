@@ -21,8 +21,7 @@ fn account_file(name: &str) -> Outcome<String> {
 
 impl Api {
     pub(super) fn of_pod() -> Outcome<Self> {
-        // This fails only if a provider is installed already.
-        let _ = mainstay_runtime::crypto_provider().install_default();
+        mainstay_tls::cryptography::install();
         let roots =
             mainstay_pem::authorities(account_file("ca.crt")?.as_bytes()).map_err(failed)?;
         let roots: Result<Vec<_>, _> = roots.iter().map(|der| Certificate::from_der(der)).collect();

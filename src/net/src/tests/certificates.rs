@@ -230,7 +230,7 @@ pub(super) async fn handshake(
     for der in rustls_pki_types::pem::PemObject::pem_slice_iter(&pem) {
         roots.add(der.expect("PEM")).expect("a root");
     }
-    let provider = Arc::new(mainstay_runtime::crypto_provider());
+    let provider = mainstay_tls::cryptography::current();
     let mut config = rustls::ClientConfig::builder_with_details(provider, Arc::new(platform()))
         .with_safe_default_protocol_versions()
         .expect("versions")

@@ -531,9 +531,7 @@ fn now() -> std::time::Instant {
 
 fn seeded_by_the_kernel() -> io::Result<StdRng> {
     let mut seed = [0; 32];
-    crate::crypto_provider()
-        .secure_random
-        .fill(&mut seed)
+    getrandom::fill(&mut seed)
         .map_err(|_| io::Error::other("the kernel returns no random numbers"))?;
     Ok(StdRng::from_seed(seed))
 }

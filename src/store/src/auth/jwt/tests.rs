@@ -16,7 +16,7 @@ const METHODS: [&str; 13] = [
 ];
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(mainstay_runtime::crypto_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// Returns the private and the public key, each in a PEM file.
