@@ -31,7 +31,8 @@ use mainstay_gateway as gateway;
 use mainstay_member::status::StopReason;
 use mainstay_runtime::Runtime;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
-use mainstay_server::StartError;
+use mainstay_server::{Checked, Server, StartError};
+use mainstay_switch as switch;
 
 #[global_allocator]
 static ALLOCATOR: memory::Allocator = memory::Allocator;
@@ -283,6 +284,20 @@ fn banner(config: &config::Config) -> String {
     )
 }
 
+/// Chooses between the switch and the server.
+async fn start(
+    config: config::Config,
+    runtime: Runtime,
+    etcd: Arc<etcd_child::Etcd>,
+    audit: Audit,
+) -> Result<Server, StartError> {
+    if switch::is_needed(&config, &*runtime.disk(), &*etcd) {
+        return switch::start(config, runtime, etcd, audit).await;
+    }
+    let checked = Checked::new(config, &runtime)?;
+    mainstay_server::start_with(checked, runtime, audit, Some(switch::way_back(etcd))).await
+}
+
 /// Starts the member, and runs it until it stops or a signal arrives. Returns how the process
 /// should end.
 async fn run(
@@ -316,7 +331,7 @@ async fn run(
         config.wal_dir.as_deref(),
     ));
     let banner = banner(&config);
-    let starting = mainstay_switch::start(config, runtime.clone(), etcd.clone(), audit);
+    let starting = start(config, runtime.clone(), etcd.clone(), audit);
     let mut server = tokio::select! {
         biased;
         name = &mut signal => {

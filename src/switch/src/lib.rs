@@ -39,6 +39,7 @@ use mainstay_runtime::{Address, BoxFuture, Disk, Runtime};
 use mainstay_server::{Checked, Companion, Server, StartError, start_with};
 
 use self::board::Board;
+pub use self::parent::is_needed;
 
 /// The pause between two decisions while an attempt is open.
 const POLL: Duration = Duration::from_millis(25);
@@ -107,14 +108,16 @@ async fn run_etcd_or_start(
 ) -> Result<Server, StartError> {
     let checked = Checked::new(config, &runtime)?;
     parent::run(checked.config(), &runtime, &launcher).await?;
+    start_with(checked, runtime, audit, Some(way_back(launcher))).await
+}
 
-    let own_runtime = runtime.clone();
-    let way_back: Companion = Box::new(move |config, local, tls| {
-        let board = Board::new(config, &own_runtime, tls.dial.clone());
+/// Returns what a running member needs for `mainstayctl switch --back`.
+pub fn way_back(launcher: Arc<dyn Launcher>) -> Companion {
+    Box::new(move |config, runtime, local, tls| {
+        let board = Board::new(config, runtime, tls.dial.clone());
         back::start(local, &board, tls, launcher);
         board.pages()
-    });
-    start_with(checked, runtime, audit, Some(way_back)).await
+    })
 }
 
 /// Adds to an error on a directory of etcd whether etcd can still use that directory.

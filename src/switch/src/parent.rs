@@ -38,6 +38,41 @@ const GLANCE: Duration = Duration::from_millis(100);
 /// How often it asks its peers while no attempt is open.
 const IDLE: Duration = Duration::from_secs(2);
 
+/// The reasons for which a start cannot go straight to Mainstay.
+struct Need {
+    has_etcd_data: bool,
+    /// Whether a blank member joins a cluster that may still run etcd.
+    may_join_etcd: bool,
+    returning: Option<Promise>,
+}
+
+impl Need {
+    /// The rest of the start reports any error about the directory.
+    fn of(config: &Config, disk: &dyn Disk, launcher: &dyn Launcher) -> Self {
+        let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
+        let has_etcd_data = exchange::belongs_to_etcd(disk, &paths).unwrap_or(false);
+        let has_member = datadir::exists(disk, &paths);
+        let returning = exchange::ballot(disk, &paths).ok().and_then(|it| it.returning);
+        let is_added = config.initial_cluster_state == ClusterState::Existing && !has_member;
+        Self {
+            has_etcd_data,
+            may_join_etcd: !has_etcd_data && is_added && !launcher.minors().is_empty(),
+            returning: if has_member { returning } else { None },
+        }
+    }
+
+    fn is_any(&self) -> bool {
+        self.has_etcd_data || self.may_join_etcd || self.returning.is_some()
+    }
+}
+
+/// Returns `true` if a start has to do with etcd, and so must go through [`start`](crate::start).
+/// It changes nothing.
+pub fn is_needed(config: &Config, disk: &dyn Disk, launcher: &dyn Launcher) -> bool {
+    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
+    exchange::is_pending(disk, &paths) || Need::of(config, disk, launcher).is_any()
+}
+
 /// Runs etcd if the directory needs that, or ends a switch that the member has promised. Returns
 /// `Ok` immediately if Mainstay may use the directory.
 ///
@@ -55,14 +90,8 @@ pub(crate) async fn run(
         complete_exchange(&*disk, &paths)?;
     }
 
-    // The rest of the start reports any error about the directory.
-    let has_etcd_data = exchange::belongs_to_etcd(&*disk, &paths).unwrap_or(false);
-    let has_member = datadir::exists(&*disk, &paths);
-    let returning = exchange::ballot(&*disk, &paths).ok().and_then(|it| it.returning);
-    let returning = if has_member { returning } else { None };
-    let is_added = config.initial_cluster_state == ClusterState::Existing && !has_member;
-    let may_need_etcd = has_etcd_data || (is_added && !launcher.minors().is_empty());
-    if !may_need_etcd && returning.is_none() {
+    let need = Need::of(config, &*disk, &**launcher);
+    if !need.is_any() {
         return Ok(());
     }
 
@@ -77,7 +106,7 @@ pub(crate) async fn run(
         objection: exchange::objection(&*disk, &paths),
         ..Status::default()
     };
-    if let Some(promise) = returning {
+    if let Some(promise) = need.returning {
         return return_to_etcd(&board, launcher, &tls, promise).await;
     }
 
@@ -85,7 +114,7 @@ pub(crate) async fn run(
     let launcher = &**launcher;
     let mut parent = Parent { board, launcher, viewer, preparation: Arc::default(), minor: None };
     parent.recall().await?;
-    match parent.choose(has_etcd_data).await? {
+    match parent.choose(need.has_etcd_data).await? {
         Choice::Mainstay => return Ok(()),
         Choice::Etcd { minor } => {
             required_auth::check(&parent.board, &parent.viewer).await?;

@@ -109,7 +109,7 @@ impl Checked {
 }
 
 /// Starts tasks beside a member whose driver runs, before that serves its peers.
-pub type Companion = Box<dyn FnOnce(&Config, &LocalMember, &Certificates) -> Pages + Send>;
+pub type Companion = Box<dyn FnOnce(&Config, &Runtime, &LocalMember, &Certificates) -> Pages + Send>;
 
 /// What a member serves besides its own API.
 #[derive(Default)]
@@ -189,7 +189,7 @@ async fn start_member(
     expiry::monitor(&config, &tls, &local);
     tasks::start_corruption_checks(&config, &runtime, &local);
     tasks::start_repair_tasks(&local, settings, tls.dial.clone());
-    let pages = companion.map(|start| start(&config, &local, &tls)).unwrap_or_default();
+    let pages = companion.map(|start| start(&config, &runtime, &local, &tls)).unwrap_or_default();
 
     let services = Services { config: &config, runtime: &runtime, member: &member, pages: &pages };
     let peers = services.serve_peers(ports.peers).await;
