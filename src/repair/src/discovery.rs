@@ -18,15 +18,15 @@ use std::time::Duration;
 use mainstay_client::{Client, Credentials, Error, Options, WatchSpec};
 use mainstay_config::{Discovery, Url, parse_initial_cluster};
 use mainstay_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
-use mainstay_runtime::Runtime;
+use mainstay_runtime::{Backoff, Runtime};
 use mainstay_tls::ClientTlsOptions;
 use mainstay_types::NodeId;
 use tracing::{info, warn};
 
 use super::StartError;
 
-/// How often the retry backoff doubles, starting from one second.
-const DOUBLINGS_MAX: u32 = 8;
+/// The pauses between the attempts of one request, as in etcd.
+const RETRIES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(256));
 
 /// A key of the registry with its value. `created` is the revision of its creation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -172,14 +172,13 @@ impl Registry {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let mut failures = 0;
+        let mut retries = RETRIES;
         loop {
             let error = match request().await {
                 Ok(response) => return response,
                 Err(error) => error,
             };
-            failures = DOUBLINGS_MAX.min(failures + 1);
-            let backoff = Duration::from_secs(1 << failures);
+            let backoff = retries.pause();
             warn!(%error, reason = step, ?backoff, "retry connecting to discovery service");
             self.client.runtime().sleep(backoff).await;
         }

@@ -15,7 +15,7 @@ use mainstay_member::frontend::{Levels, LocalMember};
 use mainstay_member::maintenance::Periodic;
 use mainstay_peer::transport::survey;
 use mainstay_repair_state::Repairs;
-use mainstay_runtime::Runtime;
+use mainstay_runtime::{Backoff, Runtime};
 use mainstay_tls::ClientTls;
 use mainstay_types::NodeId;
 
@@ -129,10 +129,10 @@ pub async fn publish_place(local: &LocalMember) -> bool {
 
 /// Repeats [`publish_place`] until it succeeds.
 pub async fn publish_place_later(mut member: Periodic) {
-    let mut pause = INTERVAL / 5;
-    while let Some(local) = member.after(pause).await
-        && !publish_place(&local).await
-    {
-        pause = (pause * 2).min(INTERVAL * 4);
+    let mut backoff = Backoff::new(INTERVAL / 5, INTERVAL * 4);
+    while let Some(local) = member.after(backoff.pause()).await {
+        if publish_place(&local).await {
+            return;
+        }
     }
 }

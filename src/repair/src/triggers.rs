@@ -14,6 +14,7 @@ use mainstay_member::driver::event::Replication;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::corruption::{Responses, hash_keys, pause};
+use mainstay_runtime::Backoff;
 use mainstay_stats::Verdict;
 use mainstay_store::cluster::Change;
 use mainstay_types::{Index, NodeId, hex};
@@ -131,7 +132,7 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
 pub async fn watch_divergence(mut member: Periodic) {
     let mut wait = INTERVAL;
     let mut had_alarm = false;
-    let mut backoff = COMPARE_AFTER;
+    let mut backoff = Backoff::new(COMPARE_AFTER, COMPARE_AFTER * 6);
     while let Some(local) = member.after(wait).await {
         wait = INTERVAL;
         let has_alarm = local.status().is_corrupt;
@@ -145,7 +146,7 @@ pub async fn watch_divergence(mut member: Periodic) {
         // Do not compare during an unfinished repair. The alarm then refers to the old store, and
         // the startup code clears it.
         if !has_reason || local.repairs().record().unfinished.is_some() {
-            backoff = COMPARE_AFTER;
+            backoff.reset();
             continue;
         }
 
@@ -169,8 +170,7 @@ pub async fn watch_divergence(mut member: Periodic) {
                 continue;
             }
         }
-        wait = pause(backoff, hashing);
-        backoff = (backoff * 2).min(COMPARE_AFTER * 6);
+        wait = pause(backoff.pause(), hashing);
     }
 }
 

@@ -50,6 +50,7 @@ use std::{fmt, io};
 use ::tokio::io::{AsyncRead, AsyncWrite};
 use ::tokio::sync::oneshot;
 
+mod backoff;
 pub mod buggify;
 mod calendar;
 mod dns;
@@ -70,6 +71,7 @@ pub mod tokio;
 pub mod work;
 mod yielding;
 
+pub use backoff::Backoff;
 pub use calendar::timestamp;
 pub use limits::{address_bytes_max, machine_page_bytes};
 pub use log_limit::LogLimit;

@@ -8,17 +8,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_etcdfile::rows::{self, MetaBucket};
-use mainstay_etcdfile::{self as etcdfile, Image};
+use mainstay_etcdfile::rows::{MetaBucket, self};
+use mainstay_etcdfile::{Image, self as etcdfile};
 use mainstay_proto::etcdserverpb::StatusRequest;
-use mainstay_runtime::{DiskFile, Instant};
+use mainstay_runtime::{Backoff, DiskFile, Instant};
 use tracing::{error, info};
 
-use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
-use crate::cluster::{self, CALL_LIMIT};
-use crate::format::{self, BASES, Base, PART_BYTES, WAIVERS, encode_object};
+use crate::cluster::{CALL_LIMIT, self};
+use crate::format::{BASES, Base, PART_BYTES, WAIVERS, encode_object, self};
 use crate::verify::accounts_hash;
 use crate::{Archive, Defect, Error, Spool, offload};
+use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
 
 /// How often the archiver checks whether a base is due, and whether the newest one exists.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -44,7 +44,8 @@ impl WriterEpoch<'_> {
     /// its first segment, because each base must refer to a stored segment.
     pub(super) async fn keep_bases(&self) -> Result<Infallible, End> {
         let runtime = &self.archiver.runtime;
-        let mut pause = RETRY_PAUSE;
+        let longest = LIST_INTERVAL.min(self.archiver.options.base_interval);
+        let mut backoff = Backoff::new(RETRY_PAUSE, longest);
         let mut users_at = runtime.now();
         while !self.collected().has_written {
             runtime.sleep(RETRY_PAUSE / 5).await;
@@ -52,19 +53,18 @@ impl WriterEpoch<'_> {
         loop {
             let began = runtime.now();
             match self.next_base(&mut users_at).await {
-                Ok(()) => pause = RETRY_PAUSE,
+                Ok(()) => backoff.reset(),
                 Err(End::Failed(error @ (Error::Rejected(_) | Error::Clock))) => {
                     return Err(error.into());
                 }
                 Err(End::Failed(error)) => {
                     self.archiver.failed("keep a current base", &error).await;
                     if runtime.now() - began > LIST_INTERVAL / 2 {
-                        pause = RETRY_PAUSE;
+                        backoff.reset();
                     }
                     // Back off exponentially, because each attempt can cost the cluster a whole
                     // backup.
-                    runtime.sleep(pause).await;
-                    pause = (pause * 2).min(LIST_INTERVAL).min(self.archiver.options.base_interval);
+                    runtime.sleep(backoff.pause()).await;
                 }
                 Err(end) => return Err(end),
             }

@@ -5,12 +5,13 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mainstay_runtime::Backoff;
 use tracing::{error, info};
 
-use super::bases::CHECK_INTERVAL;
-use super::{Archiver, RETRY_PAUSE, WriterEpoch};
 use crate::format::{Base, Checkpoint, Loss, WAIVERS};
 use crate::{Error, Verified, cluster};
+use super::bases::CHECK_INTERVAL;
+use super::{Archiver, RETRY_PAUSE, WriterEpoch};
 
 /// The time between two checkpoints (recorded HashKV results) while the cluster changes. It limits
 /// the work of a starting archiver, which fetches all events since the last checkpoint.
@@ -137,7 +138,8 @@ impl WriterEpoch<'_> {
     /// loss, it first waits for a base that the loss does not affect.
     pub(super) async fn verify_often(&self) -> Infallible {
         let Archiver { runtime, options, .. } = self.archiver;
-        let mut pause = VERIFY_PAUSE;
+        let longest = options.verify_interval;
+        let mut backoff = Backoff::new(VERIFY_PAUSE.min(longest), longest);
         loop {
             runtime.sleep(RETRY_PAUSE).await;
             let is_due = {
@@ -157,13 +159,12 @@ impl WriterEpoch<'_> {
                 let upkeep = &mut self.collected().upkeep;
                 upkeep.verified_ms = began_ms;
                 upkeep.verify_failure = String::new();
-                pause = VERIFY_PAUSE;
+                backoff.reset();
                 continue;
             };
             self.collected().upkeep.verify_failure = error.to_string();
             self.archiver.failed("verify the archive", &error).await;
-            runtime.sleep(pause.min(options.verify_interval)).await;
-            pause = pause.saturating_mul(2);
+            runtime.sleep(backoff.pause()).await;
         }
     }
 

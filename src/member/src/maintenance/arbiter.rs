@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 use mainstay_raft::Role;
-use mainstay_runtime::timeout;
+use mainstay_runtime::{Backoff, timeout};
 use mainstay_store::cluster::Member;
 use mainstay_types::{Index, NodeId, hex};
 use tracing::{info, warn};
@@ -34,7 +34,8 @@ pub async fn give_way(mut member: Periodic) {
     // What this leader had applied one interval ago.
     let mut goal = None;
     let mut intervals_led = 0;
-    let mut backoff = 1;
+    let Some(election) = member.now().map(|it| it.limits().election_timeout) else { return };
+    let mut backoff = Backoff::new(election * 2, election * BACKOFF_MAX);
     while let Some(local) = member.after(INTERVAL).await {
         if let Some(goal) = goal {
             let Some(handover) = member.unless_stopped(hand_over(&local, goal)).await else {
@@ -42,11 +43,9 @@ pub async fn give_way(mut member: Periodic) {
             };
             match handover {
                 Handover::NoSuccessor => {}
-                Handover::Done => backoff = 1,
+                Handover::Done => backoff.reset(),
                 Handover::Failed => {
-                    backoff = BACKOFF_MAX.min(2 * backoff);
-                    let pause = local.limits().election_timeout * backoff;
-                    let Some(_) = member.after(pause).await else { return };
+                    let Some(_) = member.after(backoff.pause()).await else { return };
                 }
             }
         }

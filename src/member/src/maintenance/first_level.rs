@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mainstay_command::Op;
 use mainstay_errors::ServeError;
+use mainstay_runtime::Backoff;
 use mainstay_types::{FormatLevel, NodeId};
 
 use crate::frontend::{LocalMember, UpgradeStatus};
@@ -18,8 +19,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Tries until the cluster has a level.
 pub async fn run(mut member: Periodic) {
-    let mut pause = PAUSE_MIN;
-    while let Some(local) = member.after(pause).await
+    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+    while let pause = backoff.pause()
+        && let Some(local) = member.after(pause).await
         && !local.reader().members().level().is_set()
     {
         // One proposal is enough, so at first only the leader tries. Followers join in at the
@@ -28,7 +30,6 @@ pub async fn run(mut member: Periodic) {
             // Ignore errors. The loop retries, and `upgrade status` shows the obstacle.
             let _ = attempt(&local, None).await;
         }
-        pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 
@@ -64,8 +65,8 @@ fn choose(status: &UpgradeStatus) -> FormatLevel {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::frontend::{Levels, MemberLevels};
+    use super::*;
 
     #[test]
     fn a_late_founder_does_not_finalize_an_upgrade() {

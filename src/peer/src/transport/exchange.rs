@@ -9,7 +9,7 @@ use mainstay_metrics::PeerMetrics;
 use mainstay_net::Channel;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
-use mainstay_runtime::{Executor, Instant, LogLimit, Runtime, buggify, timeout};
+use mainstay_runtime::{Backoff, Executor, Instant, LogLimit, Runtime, buggify, timeout};
 use mainstay_types::{ClusterId, Index, NodeId, StoreId, hex};
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
@@ -66,7 +66,7 @@ pub(super) struct Dialer {
 impl Dialer {
     /// Keeps a stream to the peer open. Redials with backoff, trying the URLs round-robin.
     pub(super) async fn run(mut self) {
-        let mut pause = REDIAL_MIN;
+        let mut backoff = Backoff::new(REDIAL_MIN, REDIAL_MAX);
         let mut attempt = 0;
         if self.lane == Lane::Control {
             self.peer_metrics.dialled.set(0);
@@ -81,7 +81,7 @@ impl Dialer {
             }
             match &ended {
                 Ok(()) => {
-                    pause = REDIAL_MIN;
+                    backoff.reset();
                     self.report_broken();
                 }
                 Err(status) => self.report_not_opened(&url, status),
@@ -96,9 +96,11 @@ impl Dialer {
                 }
             }
 
-            let wait = self.inner.runtime.sleep(pause);
+            let wait = self.inner.runtime.sleep(backoff.pause());
             self.meanwhile(wait).await;
-            pause = buggify!("transport_dials_late", REDIAL_MAX, (pause * 2).min(REDIAL_MAX));
+            if buggify!("transport_dials_late") {
+                backoff.exhaust();
+            }
         }
     }
 
