@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_archive::{
-    Archive, Depth, Error, Keys, Report, RestorePoint, Scratch, Spool, State, millis,
-};
+use mainstay_archive::{Archive, Depth, Error, Keys, Report, RestorePoint, Scratch, Spool, State, millis};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use mainstay_shell::Shell;
 use mainstay_shell::failure::{Failure, Outcome, failed};
 use mainstay_shell::silence::Silence;
 use mainstay_types::text::printable;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::buckets;
 
@@ -43,8 +43,8 @@ pub(super) fn parse_restore_point(text: &str, now: Duration) -> Outcome<RestoreP
 
 /// Converts an RFC 3339 time to Unix milliseconds.
 fn parse_time(text: &str) -> Option<u64> {
-    let time = chrono::DateTime::parse_from_rfc3339(text).ok()?;
-    time.timestamp_millis().try_into().ok()
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+    time.unix_timestamp_nanos().div_euclid(1_000_000).try_into().ok()
 }
 
 /// Converts an age such as `10m ago` to Unix milliseconds.

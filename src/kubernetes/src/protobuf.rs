@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use chrono::{DateTime, SecondsFormat};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use serde_json::{Map, Value};
+use time::UtcDateTime;
 
 use crate::budget::{Budget, CONTAINER_BYTES, NODE_BYTES};
 use crate::parse_json;
@@ -243,13 +243,18 @@ fn value(kind: &str, wire: Wire<'_>, level: Level<'_>) -> Result<Value, String> 
         "time" | "micro-time" => {
             let seconds = fields()?.integer(1);
             let nanoseconds = fields()?.integer(2).try_into().unwrap_or(0);
-            let format = if kind == "time" { SecondsFormat::Secs } else { SecondsFormat::Micros };
-            DateTime::from_timestamp(seconds, nanoseconds)
-                .map(|it| it.to_rfc3339_opts(format, true))
-                .into()
+            timestamp(seconds, nanoseconds, kind == "micro-time").into()
         }
         _ => BASE64_STANDARD.encode(bytes).into(),
     })
+}
+
+/// Formats a time as Kubernetes does in JSON.
+fn timestamp(seconds: i64, nanoseconds: u32, shows_micros: bool) -> Option<String> {
+    let time = UtcDateTime::from_unix_timestamp(seconds).ok()?.replace_nanosecond(nanoseconds).ok()?;
+    let (hour, minute, second, micros) = time.as_hms_micro();
+    let fraction = if shows_micros { format!(".{micros:06}") } else { String::new() };
+    Some(format!("{}T{hour:02}:{minute:02}:{second:02}{fraction}Z", time.date()))
 }
 
 /// Converts a field that is missing from the schema by guessing its type: a number, text, a nested
