@@ -8,6 +8,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use procfs_core::process::MountInfo;
+
 use super::{Disk, DiskFile, FileId, Lock, OpenMode};
 
 /// The kernel's file system.
@@ -148,10 +150,8 @@ struct Mount {
 impl Mount {
     /// Parses a line of `mountinfo`.
     fn parse(line: &str) -> Option<Self> {
-        let mut fields = line.split(' ').skip(3);
-        let root = fields.next()?;
-        let at = fields.next()?;
-        Some(Self { at: at.replace("\\040", " "), is_whole: root == "/" })
+        let MountInfo { root, mount_point, .. } = MountInfo::from_line(line).ok()?;
+        Some(Self { at: mount_point.to_str()?.replace("\\040", " "), is_whole: root == "/" })
     }
 }
 

@@ -1,6 +1,10 @@
-//! Finds out how much memory this process may use.
+//! Finds out how much memory this process may use. We read `MemTotal` ourselves, because procfs
+//! rejects a `meminfo` that lacks one of 17 fields, as that of a sandbox may.
 
 use std::path::Path;
+
+use procfs_core::process::MountInfo;
+use procfs_core::{FromRead as _, ProcessCGroup, ProcessCGroups};
 
 use crate::limits::{machine_page_bytes, sysconf};
 
@@ -52,35 +56,35 @@ impl Memory {
                 .filter(|pages| *pages > 0)
                 .map_or(UNKNOWN_MACHINE, |pages| pages.saturating_mul(machine_page_bytes())),
         };
-        let groups = text("/proc/self/cgroup");
+        let groups = ProcessCGroups::from_read(text("/proc/self/cgroup").as_bytes());
+        let groups = groups.map(|it| it.0).unwrap_or_default();
         let mounts = text("/proc/self/mountinfo");
-        let limits = mounts.lines().filter_map(|mount| limit_under(mount, &groups, file));
+        let mounts = mounts.lines().filter_map(|line| MountInfo::from_line(line).ok());
+        let limits = mounts.filter_map(|mount| limit_under(&mount, &groups, file));
         Self { machine, limit: limits.min().filter(|limit| *limit < machine) }
     }
 }
 
-/// Returns the lowest memory limit of the process's cgroup and its ancestors under `mount`, a line
-/// of `mountinfo`. `groups` is the content of `/proc/PID/cgroup`. See proc(5) and cgroups(7).
-fn limit_under(mount: &str, groups: &str, file: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
-    let (paths, kind) = mount.split_once(" - ")?;
-    let has = |list: &str, controller: &str| list.split(',').any(|it| it == controller);
-    let (controller, files): (_, &[&str]) = match kind.split(' ').collect::<Vec<_>>()[..] {
+/// Returns the lowest memory limit of the process's cgroup and its ancestors under `mount`. See
+/// proc(5) and cgroups(7).
+fn limit_under(
+    mount: &MountInfo,
+    groups: &[ProcessCGroup],
+    file: &dyn Fn(&Path) -> Option<String>,
+) -> Option<usize> {
+    let (group, files): (_, &[&str]) = match mount.fs_type.as_str() {
         // Treat `memory.high` as a limit too, because the kernel throttles the process above it.
-        ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
-        ["cgroup", _, options] if has(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
+        "cgroup2" => (groups.iter().find(|it| it.hierarchy == 0)?, &["memory.max", "memory.high"]),
+        "cgroup" if mount.super_options.contains_key("memory") => {
+            let has_memory = |it: &&ProcessCGroup| it.controllers.iter().any(|it| it == "memory");
+            (groups.iter().find(has_memory)?, &["memory.limit_in_bytes"])
+        }
         _ => return None,
     };
-    let group = groups.lines().find_map(|line| {
-        let (_, after_id) = line.split_once(':')?;
-        let (controllers, group) = after_id.split_once(':')?;
-        has(controllers, controller).then_some(group)
-    })?;
-    let mut paths = paths.split(' ').skip(3).map(Path::new);
-    let root = paths.next()?;
-    let top = paths.next()?;
+    let top = &mount.mount_point;
     // A container may mount only a subtree of the hierarchy, so make the cgroup's path relative to
     // the root of the mount.
-    let own = top.join(Path::new(group).strip_prefix(root).unwrap_or(Path::new("")));
+    let own = top.join(Path::new(&group.pathname).strip_prefix(&mount.root).unwrap_or(Path::new("")));
     let dirs = own.ancestors().take_while(|dir| dir.starts_with(top));
     let files = dirs.flat_map(|dir| files.iter().map(move |name| dir.join(name)));
     files.filter_map(|path| file(&path)?.trim().parse().ok()).min()

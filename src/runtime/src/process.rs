@@ -1,12 +1,14 @@
 //! Reads data about this process from Linux's `/proc/self`, for metrics, and locks its memory.
 //!
 //! It needs only the files of the process itself, because systemd's `ProcSubset=pid` hides the
-//! others.
+//! others. procfs does not know the counters of `netstat`, so we parse those.
 
 use std::fs;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use procfs_core::FromRead as _;
+use procfs_core::process::Stat;
 use rustix::process::{Resource, getrlimit};
 
 use super::limits::{machine_page_bytes, sysconf};
@@ -20,18 +22,17 @@ static BOOTED: LazyLock<Duration> =
 /// Reads the current statistics of this process. `lost_lines` is the logger's count of dropped
 /// lines. Returns `None` without `/proc`.
 pub(super) fn read(lost_lines: u64) -> Option<Process> {
-    let text = |name: &str| fs::read_to_string(name).ok();
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
-    let stat = stat(&text("/proc/self/stat")?)?;
+    let stat = Stat::from_file("/proc/self/stat").ok()?;
     let Octets { received_bytes, sent_bytes } =
-        text("/proc/self/net/netstat").and_then(|it| octets(&it)).unwrap_or_default();
+        fs::read_to_string("/proc/self/net/netstat").ok().and_then(|it| octets(&it)).unwrap_or_default();
     // Subtract one for the descriptor that `read_dir` itself has open.
     let descriptors = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count).saturating_sub(1);
     Some(Process {
-        cpu: duration(stat.cpu_ticks),
-        started: *BOOTED + duration(stat.started_ticks),
-        resident_bytes: stat.resident_pages * machine_page_bytes() as u64,
-        virtual_bytes: stat.virtual_bytes,
+        cpu: duration(stat.utime + stat.stime),
+        started: *BOOTED + duration(stat.starttime),
+        resident_bytes: stat.rss * machine_page_bytes() as u64,
+        virtual_bytes: stat.vsize,
         virtual_bytes_max: limit(Resource::As),
         descriptors: descriptors as u64,
         descriptors_max: limit(Resource::Nofile),
@@ -58,12 +59,9 @@ pub(super) fn program() -> Option<Program> {
     for entry in fs::read_dir("/proc/self/task").ok()? {
         let path = entry.ok()?.path();
         // Skip a thread that has exited since the directory was listed.
-        let Ok(text) = fs::read_to_string(path.join("stat")) else { continue };
-        let (_, after_id) = text.split_once('(')?;
-        let (name, _) = after_id.rsplit_once(')')?;
-        let id = path.file_name()?.to_str()?.parse().ok()?;
-        let cpu = duration(stat(&text)?.cpu_ticks);
-        threads.push(Thread { id, name: name.to_owned(), cpu });
+        let Ok(stat) = Stat::from_file(path.join("stat")) else { continue };
+        let cpu = duration(stat.utime + stat.stime);
+        threads.push(Thread { id: stat.pid.try_into().ok()?, name: stat.comm, cpu });
     }
     threads.sort_by_key(|thread| thread.id);
     Some(Program { arguments: std::env::args().collect(), threads })
@@ -72,28 +70,6 @@ pub(super) fn program() -> Option<Program> {
 fn duration(ticks: u64) -> Duration {
     let ticks_per_second = sysconf(libc::_SC_CLK_TCK).unwrap_or(100) as u64;
     Duration::from_millis(ticks * 1000 / ticks_per_second.max(1))
-}
-
-#[derive(Debug, PartialEq)]
-struct Stat {
-    cpu_ticks: u64,
-    started_ticks: u64,
-    virtual_bytes: u64,
-    resident_pages: u64,
-}
-
-/// Parses `/proc/self/stat`. The second field is the name of the program and may contain anything.
-/// The numbers begin with the third field, after the last parenthesis.
-fn stat(text: &str) -> Option<Stat> {
-    let (_, rest) = text.rsplit_once(')')?;
-    let fields: Vec<&str> = rest.split_whitespace().collect();
-    let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
-    Some(Stat {
-        cpu_ticks: number(14)? + number(15)?,
-        started_ticks: number(22)?,
-        virtual_bytes: number(23)?,
-        resident_pages: number(24)?,
-    })
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -116,10 +92,6 @@ fn octets(text: &str) -> Option<Octets> {
     Some(Octets { received_bytes: find("InOctets")?, sent_bytes: find("OutOctets")? })
 }
 
-/// The number of the capability CAP_IPC_LOCK.
-#[cfg(target_os = "linux")]
-const CAP_IPC_LOCK: u32 = 14;
-
 /// Disables transparent huge pages for this process. The kernel zeroes a page on first use. For a
 /// huge page, that took 6 ms on a virtual machine, and stalled all requests on the faulting thread.
 pub(super) fn avoid_huge_pages() {
@@ -137,11 +109,12 @@ pub(super) fn avoid_huge_pages() {
 #[cfg(target_os = "linux")]
 pub(super) fn lock_memory() {
     use rustix::mm::{MlockAllFlags, mlockall};
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    use rustix::thread::{CapabilitySet, capabilities};
+    let may_lock = || capabilities(None).is_ok_and(|it| it.effective.contains(CapabilitySet::IPC_LOCK));
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     let locked = if !super::optional::Call::Mlockall.is_allowed() {
         Err("a filter of system calls forbids mlockall".to_owned())
-    } else if getrlimit(Resource::Memlock).current.is_none() || has(&status, CAP_IPC_LOCK) {
+    } else if getrlimit(Resource::Memlock).current.is_none() || may_lock() {
         mlockall(flags).map_err(|error| error.to_string())
     } else {
         Err("locked memory is limited; set LimitMEMLOCK=infinity, or grant CAP_IPC_LOCK".to_owned())
@@ -154,14 +127,6 @@ pub(super) fn lock_memory() {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn lock_memory() {
     tracing::warn!("--memory-mlock has an effect only on Linux");
-}
-
-/// Tells whether a process has a capability, by its `/proc/PID/status`.
-#[cfg(target_os = "linux")]
-fn has(status: &str, capability: u32) -> bool {
-    let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let set = line.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
-    set.is_some_and(|set| set >> capability & 1 == 1)
 }
 
 #[cfg(test)]
@@ -178,14 +143,6 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_are_bits() {
-        assert!(has("Name:\tx\nCapEff:\t000001ffffffffff\n", CAP_IPC_LOCK));
-        assert!(has("CapEff:\t0000000000004000\n", CAP_IPC_LOCK));
-        assert!(!has("CapEff:\t00000000a80425fb\nCapBnd:\tffff\n", CAP_IPC_LOCK));
-        assert!(!has("", CAP_IPC_LOCK));
-    }
-
-    #[test]
     fn this_thread_is_listed() {
         let program = program().expect("this is Linux");
         assert!(!program.arguments.is_empty());
@@ -194,15 +151,6 @@ mod tests {
                 || program.threads.len() > 1,
             "{program:?}"
         );
-    }
-
-    #[test]
-    fn a_name_with_parentheses_and_blanks_shifts_no_field() {
-        let fields: Vec<String> = (4..=52).map(|n| n.to_string()).collect();
-        let stat = stat(&format!("7 (a ) R (b) S {}", fields.join(" "))).expect("well formed");
-        let wanted =
-            Stat { cpu_ticks: 14 + 15, started_ticks: 22, virtual_bytes: 23, resident_pages: 24 };
-        assert_eq!(stat, wanted);
     }
 
     #[test]

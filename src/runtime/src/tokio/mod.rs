@@ -43,17 +43,16 @@ use std::time::{Duration, SystemTime};
 
 use ::tokio::runtime::{Builder, Handle};
 use ::tokio::sync::oneshot;
+use procfs_core::FromRead as _;
+use procfs_core::process::StatM;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::files::Files;
 use super::limits::{Limits, no_thread};
 use super::lookups::Lookups;
-use super::optional::{self, Call};
-use super::{
-    Address, BoxFuture, Disk, Executor, Instant, Job, Listener, Process, Resolver, Runtime,
-    Service, Stream, System, TaskHandle, Worker, dns, yielding,
-};
+use super::optional::{Call, self};
+use super::{Address, BoxFuture, Disk, Executor, Instant, Job, Listener, Process, Resolver, Runtime, Service, Stream, System, TaskHandle, Worker, dns, yielding};
 
 /// How long [`Tokio::start`] waits for the workers at its end.
 const WORKERS_WAIT: Duration = Duration::from_secs(10);
@@ -466,11 +465,9 @@ impl System for Tokio {
     }
 
     fn anonymous_bytes(&self) -> Option<usize> {
-        // Anonymous memory is the second field of `statm` (resident pages) minus the third
-        // (file-backed pages).
-        let text = std::fs::read_to_string("/proc/self/statm").ok()?;
-        let pages = |at| text.split(' ').nth(at)?.parse::<usize>().ok();
-        Some(pages(1)?.saturating_sub(pages(2)?) * super::machine_page_bytes())
+        let StatM { resident, shared, .. } = StatM::from_file("/proc/self/statm").ok()?;
+        let pages = usize::try_from(resident.saturating_sub(shared)).ok()?;
+        Some(pages * super::machine_page_bytes())
     }
 
     fn descriptors_max(&self) -> usize {
@@ -545,13 +542,12 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use ::tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-    use super::super::timeout;
     use ::tokio::net::{TcpListener, TcpStream};
     use socket2::{Domain, Socket, Type};
 
-    use super::sockets::{AnyStream, connect_any, tuned};
     use super::*;
+    use super::sockets::{AnyStream, connect_any, tuned};
+    use super::super::timeout;
 
     fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
         Tokio::start(Settings::default(), main).expect("a runtime")
