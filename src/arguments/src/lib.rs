@@ -11,7 +11,6 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
@@ -211,6 +210,16 @@ pub fn read_bool(value: &str) -> Result<bool, String> {
 pub fn read_integer(value: &str) -> Result<i64, String> {
     goflag::parse_int(value)
         .map_err(|error| format!("strconv.ParseInt: parsing {}: {error}", goflag::quote(value)))
+}
+
+/// Returns the full name of the chosen command, such as `member list`, and its own matches.
+pub fn path_of(mut matches: &ArgMatches) -> (String, &ArgMatches) {
+    let mut names = Vec::new();
+    while let Some((name, below)) = matches.subcommand() {
+        names.push(name);
+        matches = below;
+    }
+    (names.join(" "), matches)
 }
 
 pub trait Args {

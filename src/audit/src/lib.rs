@@ -107,7 +107,7 @@ impl Audit {
     }
 
     /// Records a command that this member has proposed by itself, unless it is mere bookkeeping.
-    pub(crate) fn note_command(&self, op: &Op, outcome: &Outcome) {
+    pub fn note_command(&self, op: &Op, outcome: &Outcome) {
         let method = match op {
             Op::Compact { .. } => "Compact",
             Op::Alarm { .. } if trail::has_effect(op) => "Alarm",
@@ -120,7 +120,7 @@ impl Audit {
 
     /// Records the expiry of leases, if it has deleted `keys`. Even a caller without a user can
     /// make any number of empty leases expire.
-    pub(crate) fn note_expiry(&self, outcome: &Outcome, keys: Vec<Bytes>) {
+    pub fn note_expiry(&self, outcome: &Outcome, keys: Vec<Bytes>) {
         if keys.is_empty() {
             return;
         }

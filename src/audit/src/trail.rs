@@ -210,7 +210,7 @@ impl Trail {
         })))
     }
 
-    pub(crate) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         self.0.is_some()
     }
 
@@ -236,7 +236,7 @@ impl Trail {
     ///
     /// # Errors
     /// If the output does not take the line. The request must not run then.
-    pub(crate) async fn announce(&self) -> Result<(), ServeError> {
+    pub async fn announce(&self) -> Result<(), ServeError> {
         let Some(request) = &self.0 else { return Ok(()) };
         let is_due = !request.source.is_routine && !request.is_announced.load(Relaxed);
         if is_due && request.must_announce() {
@@ -274,14 +274,14 @@ impl Trail {
     }
 
     /// Begins the line for an access to keys, or for a command. `None` if the log is off.
-    pub(crate) fn open(&self, subject: impl FnOnce() -> Subject) -> Option<Arc<Entry>> {
+    pub fn open(&self, subject: impl FnOnce() -> Subject) -> Option<Arc<Entry>> {
         let request = self.0.clone()?;
         request.has_entry.store(true, Relaxed);
         Some(Arc::new(Entry { request, subject: subject(), ending: Mutex::default() }))
     }
 }
 
-pub(crate) enum Subject {
+pub enum Subject {
     /// A write, or a transaction that only reads.
     Command(Op),
     Read(KeyRange),
@@ -324,7 +324,7 @@ impl Subject {
 }
 
 /// Writes its line when it is dropped.
-pub(crate) struct Entry {
+pub struct Entry {
     request: Arc<Request>,
     subject: Subject,
     ending: Mutex<Ending>,
@@ -375,7 +375,7 @@ impl Ending {
 }
 
 /// Like [`Trail::announce`], for the line of an `entry`.
-pub(crate) async fn announce(entry: Option<&Arc<Entry>>) -> Result<(), ServeError> {
+pub async fn announce(entry: Option<&Arc<Entry>>) -> Result<(), ServeError> {
     let Some(entry) = entry.filter(|it| it.request.must_announce()) else { return Ok(()) };
     let keys = entry.subject.keys(&[]);
     if !entry.is_wanted(&keys) {
@@ -385,7 +385,7 @@ pub(crate) async fn announce(entry: Option<&Arc<Entry>>) -> Result<(), ServeErro
 }
 
 impl Entry {
-    pub(crate) fn served(&self, revision: Revision, txn: Option<&TxnOutcome>) {
+    pub fn served(&self, revision: Revision, txn: Option<&TxnOutcome>) {
         let mut ending = lock(&self.ending);
         *ending = Ending { verdict: Verdict::Ok, revision: Some(revision), ..Ending::default() };
         if let Some(txn) = txn {
@@ -393,7 +393,7 @@ impl Entry {
         }
     }
 
-    pub(crate) fn applied(&self, outcome: &Outcome, released: Vec<Bytes>) {
+    pub fn applied(&self, outcome: &Outcome, released: Vec<Bytes>) {
         match outcome {
             Outcome::Rejected(why, at) => self.failed(&ServeError::Rejected(why.clone(), *at)),
             Outcome::Txn(txn) => self.served(txn.revision, Some(txn)),
@@ -408,11 +408,11 @@ impl Entry {
         }
     }
 
-    pub(crate) fn failed(&self, error: &ServeError) {
+    pub fn failed(&self, error: &ServeError) {
         self.ended(Verdict::of(error), error.to_string());
     }
 
-    pub(crate) fn ended(&self, verdict: Verdict, error: String) {
+    pub fn ended(&self, verdict: Verdict, error: String) {
         *lock(&self.ending) = Ending { verdict, error, ..Ending::default() };
     }
 

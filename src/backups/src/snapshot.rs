@@ -24,7 +24,7 @@ const SECTOR_BYTES: u64 = 512;
 /// The pause between two lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn group() -> Command {
+pub fn group() -> Command {
     mainstay_shell::cli::group("snapshot", "Manages backups; see also mainstayutl snapshot")
         .subcommand(
             command("save", "Stores a backup of the endpoint's store to a file")
@@ -36,7 +36,7 @@ fn interrupted(text: impl std::fmt::Display) -> Failure {
     Failure::new(exit::INTERRUPTED, text.to_string())
 }
 
-pub(super) async fn run_save(
+pub async fn run_save(
     shell: &Shell,
     matches: &ArgMatches,
     limit: Option<Duration>,

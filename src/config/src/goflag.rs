@@ -84,7 +84,7 @@ pub(super) fn cut<'a>(args: &'a [String], flags: &mut impl Flags) -> Result<&'a 
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NotANumber {
+pub enum NotANumber {
     /// The string does not have the syntax of a number.
     Syntax,
     /// The number is too large for its type.
@@ -101,7 +101,7 @@ impl fmt::Display for NotANumber {
 }
 
 /// Parses a boolean. Go accepts exactly these spellings.
-pub(crate) fn parse_bool(text: &str) -> Option<bool> {
+pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -140,7 +140,7 @@ pub(crate) fn parse_uint(text: &str) -> Result<u64, NotANumber> {
 }
 
 /// Parses a signed number: an optional sign, then an unsigned number.
-pub(crate) fn parse_int(text: &str) -> Result<i64, NotANumber> {
+pub fn parse_int(text: &str) -> Result<i64, NotANumber> {
     let (negative, digits) = match text.strip_prefix('-') {
         Some(digits) => (true, digits),
         None => (false, text.strip_prefix('+').unwrap_or(text)),

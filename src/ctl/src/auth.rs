@@ -13,7 +13,7 @@ use mainstay_shell::{Shell, print, prompt};
 
 pub const ROOT: &str = "root";
 
-pub(super) fn auth() -> Command {
+pub fn auth() -> Command {
     group("auth", "Enable or disable authentication")
         .subcommand(command("disable", "Disables authentication").arg(arguments("")))
         .subcommand(command("enable", "Enables authentication").arg(arguments("")).arg(switch(
@@ -23,7 +23,7 @@ pub(super) fn auth() -> Command {
         .subcommand(command("status", "Returns authentication status").arg(arguments("")))
 }
 
-pub(super) fn user() -> Command {
+pub fn user() -> Command {
     let interactive = || {
         let help = "Read password from stdin instead of interactive terminal";
         switch("interactive", help).default_value("true")
@@ -57,7 +57,7 @@ pub(super) fn user() -> Command {
         )
 }
 
-pub(super) fn role() -> Command {
+pub fn role() -> Command {
     let ranged = |name, about, words| {
         command(name, about)
             .arg(arguments(words))
@@ -98,7 +98,7 @@ fn done(sentence: String, header: Option<ResponseHeader>) -> Done {
     Done { sentence: sentence.into_bytes(), header }
 }
 
-pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "auth enable command does not accept any arguments")?;
     let client = shell.client()?;
     if matches.flag("create-root") {
@@ -164,18 +164,18 @@ pub async fn grant_role(shell: &Shell, client: &Client, user: &str, role: &str) 
     Ok(())
 }
 
-pub(super) async fn run_disable(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_disable(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "auth disable command does not accept any arguments")?;
     shell.client()?.auth_disable(AuthDisableRequest {}, shell.limit()).await?;
     print(b"Authentication Disabled\n")
 }
 
-pub(super) async fn run_status(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_status(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "auth status command does not accept any arguments")?;
     shell.print(&shell.client()?.auth_status(AuthStatusRequest {}, shell.limit()).await?)
 }
 
-pub(super) async fn run_user_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_user_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let [name] = names(matches, "user add command requires user name as its argument")?;
     let no_password = matches.flag("no-password");
     let from_flag = matches.string("new-user-password");
@@ -204,14 +204,14 @@ fn ask(matches: &ArgMatches, user: &str) -> Outcome<String> {
     if matches.flag("interactive") { prompt::new_password(user) } else { prompt::piped_password() }
 }
 
-pub(super) async fn run_user_delete(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_user_delete(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let [name] = names(matches, "user delete command requires user name as its argument")?;
     let request = AuthUserDeleteRequest { name: name.clone() };
     let response = shell.client()?.user_delete(request, None).await?;
     shell.print(&done(format!("User {name} deleted"), response.header))
 }
 
-pub(super) async fn run_user_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_user_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let [name] = names(matches, "user get command requires user name as its argument")?;
     let client = shell.client()?;
     let response = client.user_get(AuthUserGetRequest { name: name.clone() }, None).await?;
@@ -227,12 +227,12 @@ pub(super) async fn run_user_get(shell: &Shell, matches: &ArgMatches) -> Outcome
     Ok(())
 }
 
-pub(super) async fn run_user_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_user_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "user list command requires no arguments")?;
     shell.print(&shell.client()?.user_list(AuthUserListRequest {}, None).await?)
 }
 
-pub(super) async fn run_passwd(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_passwd(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let [name] = names(matches, "user passwd command requires user name as its argument")?;
     let password = ask(matches, &name)?;
     let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
@@ -240,7 +240,7 @@ pub(super) async fn run_passwd(shell: &Shell, matches: &ArgMatches) -> Outcome {
     shell.print(&done("Password updated".to_owned(), response.header))
 }
 
-pub(super) async fn run_grant_role(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_grant_role(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let message = "user grant command requires user name and role name as its argument";
     let [user, role] = names(matches, message)?;
     let request = AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
@@ -248,7 +248,7 @@ pub(super) async fn run_grant_role(shell: &Shell, matches: &ArgMatches) -> Outco
     shell.print(&done(format!("Role {role} is granted to user {user}"), response.header))
 }
 
-pub(super) async fn run_revoke_role(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_revoke_role(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let message = "user revoke-role requires user name and role name as its argument";
     let [user, role] = names(matches, message)?;
     let request = AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
@@ -256,28 +256,28 @@ pub(super) async fn run_revoke_role(shell: &Shell, matches: &ArgMatches) -> Outc
     shell.print(&done(format!("Role {role} is revoked from user {user}"), response.header))
 }
 
-pub(super) async fn run_role_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_role_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let [name] = names(matches, "role add command requires role name as its argument")?;
     let request = AuthRoleAddRequest { name: name.clone() };
     let response = shell.client()?.role_add(request, None).await?;
     shell.print(&done(format!("Role {name} created"), response.header))
 }
 
-pub(super) async fn run_role_delete(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_role_delete(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let [role] = names(matches, "role delete command requires role name as its argument")?;
     let request = AuthRoleDeleteRequest { role: role.clone() };
     let response = shell.client()?.role_delete(request, None).await?;
     shell.print(&done(format!("Role {role} deleted"), response.header))
 }
 
-pub(super) async fn run_role_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_role_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let [role] = names(matches, "role get command requires role name as its argument")?;
     let request = AuthRoleGetRequest { role: role.clone() };
     let response = shell.client()?.role_get(request, None).await?;
     shell.print(&RolePermissions { name: role, response })
 }
 
-pub(super) async fn run_role_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_role_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "role list command requires no arguments")?;
     shell.print(&shell.client()?.role_list(AuthRoleListRequest {}, None).await?)
 }
@@ -307,7 +307,7 @@ fn range(matches: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)>
     Ok(mainstay_shell::words::range(key.clone(), end, prefix, from_key))
 }
 
-pub(super) async fn run_grant_permission(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_grant_permission(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let words = matches.arguments();
     let [role, access, range_words @ ..] = words.as_slice() else {
         return Err(Failure::bad_args(GRANT_WORDS));
@@ -331,7 +331,7 @@ pub(super) async fn run_grant_permission(shell: &Shell, matches: &ArgMatches) ->
 const GRANT_WORDS: &str =
     "role grant command requires role name, permission type, and key [endkey] as its argument";
 
-pub(super) async fn run_revoke_permission(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_revoke_permission(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let words = matches.arguments();
     let [role, range_words @ ..] = words.as_slice() else {
         return Err(Failure::bad_args(REVOKE_WORDS));

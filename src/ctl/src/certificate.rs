@@ -22,7 +22,7 @@ const NAME_CHARS_MAX: usize = 64;
 const IS_CA: &str = "names a CA, whose clients would still get in. Take it out of \
                      --trusted-ca-file, or put an intermediate CA into --client-crl-file";
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     let target = || arguments("FILE|ID");
     group("certificate", "Revokes client certificates on all members")
         .subcommand(command("list", "Lists the revoked certificates"))
@@ -39,7 +39,7 @@ pub(super) fn definition() -> Command {
         )
 }
 
-pub(super) async fn run(shell: &Shell, action: &str, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, action: &str, matches: &ArgMatches) -> Outcome {
     let wants_json = shell.wants_json();
     let client = shell.client()?;
     if action == "list" {

@@ -59,7 +59,7 @@ const LOADS: [Load; 4] = [
     Load { names: ["xl", "xLarge"], clients: 1000, rate: 15_000, keys: 3_000_000 },
 ];
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     let with_flags = |check: Command, prefix: &'static str| {
         check
             .arg(text("load", "s(small), m(medium), l(large) or xl(xLarge)").default_value("s"))
@@ -147,7 +147,7 @@ impl Report {
     }
 }
 
-pub(super) async fn run_perf(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_perf(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let check = Check::new(shell, matches).await?;
     let rate = check.load.rate;
     let pause = Duration::from_secs(1) / rate;
@@ -159,7 +159,7 @@ pub(super) async fn run_perf(shell: &Shell, matches: &ArgMatches) -> Outcome {
     if passed { Ok(()) } else { Err(Failure::new(exit::ERROR, "")) }
 }
 
-pub(super) async fn run_datascale(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_datascale(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let check = Check::new(shell, matches).await?;
     let Load { keys, clients, .. } = *check.load;
     let before = check.resident_bytes("before").await?;

@@ -19,7 +19,7 @@ use mainstay_shell::{Shell, print};
 use mainstay_types::text::{printable, quoted};
 
 /// Defines `member`, with etcdctl's subcommands and `further` ones.
-pub(super) fn member(further: [Command; 2]) -> Command {
+pub fn member(further: [Command; 2]) -> Command {
     let peer_urls = || text("peer-urls", "comma separated peer URLs for the member.");
     group("member", "Membership related commands")
         .subcommand(
@@ -49,12 +49,12 @@ pub(super) fn member(further: [Command; 2]) -> Command {
         )
 }
 
-pub(super) fn move_leader() -> Command {
+pub fn move_leader() -> Command {
     command("move-leader", "Transfers leadership to another cluster member.")
         .arg(arguments("transferee-member-id"))
 }
 
-pub(super) fn downgrade() -> Command {
+pub fn downgrade() -> Command {
     let target = || arguments("TARGET_VERSION");
     group("downgrade", "Downgrade related commands")
         .subcommand(
@@ -67,13 +67,13 @@ pub(super) fn downgrade() -> Command {
         )
 }
 
-pub(super) fn alarm() -> Command {
+pub fn alarm() -> Command {
     group("alarm", "Alarm related commands")
         .subcommand(command("disarm", "Disarms all alarms").arg(arguments("")))
         .subcommand(command("list", "Lists all alarms").arg(arguments("")))
 }
 
-pub(super) async fn run_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let linearizable = match matches.string("consistency") {
         "l" => true,
         "s" => false,
@@ -86,7 +86,7 @@ pub(super) async fn run_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
     shell.print(&shell.client()?.member_list(request, shell.limit()).await?)
 }
 
-pub(super) async fn run_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let args = matches.arguments();
     let name = match args.as_slice() {
         [] => return Err(Failure::bad_args("member name not provided")),
@@ -169,7 +169,7 @@ async fn named_member(shell: &Shell, matches: &ArgMatches) -> Outcome<Option<u64
     }
 }
 
-pub(super) async fn run_remove(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_remove(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let id = match named_member(shell, matches).await? {
         Some(id) => id,
         None => member_id(matches)?,
@@ -178,14 +178,14 @@ pub(super) async fn run_remove(shell: &Shell, matches: &ArgMatches) -> Outcome {
     shell.print(&Changed { id, response })
 }
 
-pub(super) async fn run_update(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_update(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let id = member_id(matches)?;
     let request = MemberUpdateRequest { id, peer_urls: peer_urls(matches)? };
     let response = shell.client()?.member_update(request, shell.limit()).await?;
     shell.print(&Changed { id, response })
 }
 
-pub(super) async fn run_promote(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_promote(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let id = member_id(matches)?;
     let response =
         shell.client()?.member_promote(MemberPromoteRequest { id }, shell.limit()).await?;
@@ -195,7 +195,7 @@ pub(super) async fn run_promote(shell: &Shell, matches: &ArgMatches) -> Outcome 
 /// Runs `move-leader`. The request must go to the current leader, so this first asks all endpoints
 /// for their status concurrently. It proceeds as soon as the leader responds, because another
 /// endpoint may hang.
-pub(super) async fn run_move_leader(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_move_leader(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let args = matches.arguments();
     let [target] = args.as_slice() else {
         return Err(Failure::bad_args("move-leader command needs 1 argument"));
@@ -226,7 +226,7 @@ pub(super) async fn run_move_leader(shell: &Shell, matches: &ArgMatches) -> Outc
     Err(failure.map_or_else(nobody, Failure::from))
 }
 
-pub(super) async fn run_downgrade(shell: &Shell, matches: &ArgMatches, action: &str) -> Outcome {
+pub async fn run_downgrade(shell: &Shell, matches: &ArgMatches, action: &str) -> Outcome {
     let args = matches.arguments();
     let (name, action) = match action {
         "cancel" => ("cancel", DowngradeAction::Cancel),
@@ -252,11 +252,11 @@ pub async fn alarms(
     client.alarm(request, shell_limit).await
 }
 
-pub(super) async fn run_alarm_list(shell: &Shell) -> Outcome {
+pub async fn run_alarm_list(shell: &Shell) -> Outcome {
     shell.print(&alarms(&shell.client()?, shell.limit()).await?)
 }
 
-pub(super) async fn run_alarm_disarm(shell: &Shell) -> Outcome {
+pub async fn run_alarm_disarm(shell: &Shell) -> Outcome {
     let client = shell.client()?;
     let mut cleared = AlarmResponse::default();
     for alarm in alarms(&client, shell.limit()).await?.alarms {

@@ -22,13 +22,13 @@ use tokio::sync::oneshot;
 /// The TTL of the session's lease for `elect`, and for `lock` if `--ttl` is not positive.
 const TTL_SECONDS: i64 = 60;
 
-pub(super) fn lock() -> Command {
+pub fn lock() -> Command {
     command("lock", "Acquires a named lock")
         .arg(arguments("lockname [exec-command arg1 arg2 …]"))
         .arg(integer("ttl", "timeout for session").default_value("10"))
 }
 
-pub(super) fn elect() -> Command {
+pub fn elect() -> Command {
     command("elect", "Observes and participates in leader election")
         .arg(arguments("election-name [proposal]"))
         .arg(switch("listen", "observation mode").short('l'))
@@ -121,7 +121,7 @@ impl Session {
     }
 }
 
-pub(super) async fn run_lock(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_lock(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let args = matches.arguments();
     let [name, exec @ ..] = args.as_slice() else {
         let text = "lock takes a lock name argument and an optional command to execute";
@@ -194,7 +194,7 @@ fn outcome_of(status: ExitStatus) -> Outcome {
     }
 }
 
-pub(super) async fn run_elect(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_elect(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let args = matches.arguments();
     let reject = |text| Err(Failure::bad_args(text));
     match (args.as_slice(), matches.flag("listen")) {

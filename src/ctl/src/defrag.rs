@@ -11,7 +11,7 @@ use mainstay_shell::{Shell, print};
 
 use super::endpoint::endpoints;
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("defrag", "Defragments the storage of the members with given endpoints")
         .arg(arguments(""))
         .arg(switch("cluster", "use all endpoints from the cluster member list"))
@@ -19,7 +19,7 @@ pub(super) fn definition() -> Command {
 
 /// Defragments one member after the other. `limit` is the timeout for each member, and `None` waits
 /// indefinitely.
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches, limit: Option<Duration>) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches, limit: Option<Duration>) -> Outcome {
     members(shell, endpoints(shell, matches.flag("cluster")).await?, limit).await
 }
 

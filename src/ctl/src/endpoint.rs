@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::cluster::alarms;
 
-pub(super) fn group() -> Command {
+pub fn group() -> Command {
     group_of("endpoint", "Endpoint related commands")
         .arg(switch("cluster", "use all endpoints from the cluster member list").global(true))
         .subcommand(
@@ -49,7 +49,7 @@ pub(super) async fn endpoints(shell: &Shell, all: bool) -> Outcome<Vec<String>> 
     Ok(members.members.into_iter().flat_map(|member| member.client_urls).collect())
 }
 
-pub(super) async fn run_health(shell: &Shell, all: bool) -> Outcome {
+pub async fn run_health(shell: &Shell, all: bool) -> Outcome {
     let (tell, mut results) = mpsc::unbounded_channel();
     for endpoint in endpoints(shell, all).await? {
         let client = shell.client_of(vec![endpoint.clone()])?;
@@ -106,7 +106,7 @@ async fn health(client: &Client, endpoint: String, limit: Option<std::time::Dura
     Health { endpoint, healthy: error.is_none(), took, error: error.unwrap_or_default() }
 }
 
-pub(super) async fn run_status(shell: &Shell, all: bool) -> Outcome {
+pub async fn run_status(shell: &Shell, all: bool) -> Outcome {
     let mut responses = Vec::new();
     let mut last = None;
     for endpoint in endpoints(shell, all).await? {
@@ -125,7 +125,7 @@ pub(super) async fn run_status(shell: &Shell, all: bool) -> Outcome {
     ended(last.map(|_| Failure::new(exit::ERROR, "")))
 }
 
-pub(super) async fn run_hashkv(shell: &Shell, all: bool, matches: &ArgMatches) -> Outcome {
+pub async fn run_hashkv(shell: &Shell, all: bool, matches: &ArgMatches) -> Outcome {
     let mut responses = Vec::new();
     let mut last = None;
     let revision = matches.number("rev");

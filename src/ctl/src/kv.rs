@@ -16,7 +16,7 @@ use mainstay_shell::text::quote;
 use mainstay_shell::words::{decimal, hex_lease, range};
 use mainstay_shell::{Shell, print};
 
-pub(super) fn get() -> Command {
+pub fn get() -> Command {
     command("get", "Gets the key or a range of keys")
         .arg(arguments("key [range_end]"))
         .arg(text("consistency", "Linearizable(l) or Serializable(s)").default_value("l"))
@@ -36,7 +36,7 @@ pub(super) fn get() -> Command {
         .arg(switch("stream", "Read in pieces, by the streaming call"))
 }
 
-pub(super) fn put() -> Command {
+pub fn put() -> Command {
     command("put", "Puts the given key into the store")
         .arg(arguments("key [value, or else stdin]"))
         .arg(text("lease", "lease ID (in hexadecimal) to attach to the key").default_value("0"))
@@ -45,7 +45,7 @@ pub(super) fn put() -> Command {
         .arg(switch("ignore-lease", "updates the key using its current lease"))
 }
 
-pub(super) fn del() -> Command {
+pub fn del() -> Command {
     command("del", "Removes the specified key or range of keys [key, range_end)")
         .arg(arguments("key [range_end]"))
         .arg(switch("prefix", "delete keys with matching prefix"))
@@ -54,7 +54,7 @@ pub(super) fn del() -> Command {
         .arg(switch("range", "delete a range without a warning and without a pause of two seconds"))
 }
 
-pub(super) fn compaction() -> Command {
+pub fn compaction() -> Command {
     command("compaction", "Compacts the event history")
         .arg(arguments("revision"))
         .arg(switch("physical", "wait until the old revisions are gone from the store"))
@@ -210,7 +210,7 @@ pub(super) fn delete_request(matches: &ArgMatches) -> Outcome<DeleteRangeRequest
     })
 }
 
-pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let mut request = range_request(matches)?;
     let decoder = mainstay_history::Decoder::of(matches)?;
     if decoder.is_some()
@@ -269,7 +269,7 @@ fn print_range(shell: &Shell, matches: &ArgMatches, response: RangeResponse) -> 
     shell.print(&response)
 }
 
-pub(super) async fn run_put(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_put(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let request = put_request(matches, &mut std::io::stdin().lock())?;
     let response = shell.client()?.put(request, shell.limit()).await?;
     shell.print(&response)
@@ -278,7 +278,7 @@ pub(super) async fn run_put(shell: &Shell, matches: &ArgMatches) -> Outcome {
 /// How long `del` pauses before deleting a range, so that the user can interrupt it.
 const RANGE_PAUSE: Duration = Duration::from_secs(2);
 
-pub(super) async fn run_del(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_del(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let request = delete_request(matches)?;
     if let [from, to] = matches.arguments().as_slice()
         && !matches.flag("range")
@@ -295,7 +295,7 @@ pub(super) async fn run_del(shell: &Shell, matches: &ArgMatches) -> Outcome {
     shell.print(&response)
 }
 
-pub(super) async fn run_compaction(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_compaction(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let args = matches.arguments();
     let [revision] = args.as_slice() else {
         return Err(Failure::bad_args("compaction command needs 1 argument"));

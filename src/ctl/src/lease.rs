@@ -11,7 +11,7 @@ use mainstay_shell::printer::lease::{Revoked, TimeToLive};
 use mainstay_shell::words::{decimal, hex_lease};
 use mainstay_shell::{Shell, print};
 
-pub(super) fn group() -> Command {
+pub fn group() -> Command {
     group_of("lease", "Lease related commands")
         .subcommand(command("grant", "Creates leases").arg(arguments("ttl")))
         .subcommand(command("revoke", "Revokes leases").arg(arguments("leaseID")))
@@ -44,7 +44,7 @@ fn not_connected(error: client::Error) -> Failure {
     Failure { code: exit::BAD_CONNECTION, ..error.into() }
 }
 
-pub(super) async fn run_grant(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_grant(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let args = matches.arguments();
     let [ttl] = args.as_slice() else {
         return Err(Failure::bad_args("lease grant command needs TTL argument"));
@@ -57,7 +57,7 @@ pub(super) async fn run_grant(shell: &Shell, matches: &ArgMatches) -> Outcome {
     shell.print(&response)
 }
 
-pub(super) async fn run_revoke(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_revoke(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let id = id(matches, "lease revoke command needs 1 argument")?;
     let response = shell.client()?.lease_revoke(LeaseRevokeRequest { id }, shell.limit()).await;
     let response = response
@@ -65,7 +65,7 @@ pub(super) async fn run_revoke(shell: &Shell, matches: &ArgMatches) -> Outcome {
     shell.print(&Revoked { id, response })
 }
 
-pub(super) async fn run_timetolive(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_timetolive(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let id = id(matches, "lease timetolive command needs lease ID as argument")?;
     let keys = matches.flag("keys");
     let request = LeaseTimeToLiveRequest { id, keys };
@@ -74,12 +74,12 @@ pub(super) async fn run_timetolive(shell: &Shell, matches: &ArgMatches) -> Outco
     shell.print(&TimeToLive { response, with_keys: keys })
 }
 
-pub(super) async fn run_list(shell: &Shell) -> Outcome {
+pub async fn run_list(shell: &Shell) -> Outcome {
     let response = shell.client()?.lease_leases(LeaseLeasesRequest {}, None).await;
     shell.print(&response.map_err(not_connected)?)
 }
 
-pub(super) async fn run_keep_alive(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_keep_alive(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let id = id(matches, "lease keep-alive command needs lease ID as argument")?;
     let mut beats = shell.client()?.keep_alive(id);
     if matches.flag("once") {

@@ -20,6 +20,5 @@ pub mod replace;
 pub mod switch;
 pub mod sync;
 pub mod txn;
-pub mod unused;
 pub mod upgrade;
 pub mod watch;

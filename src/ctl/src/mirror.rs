@@ -45,7 +45,7 @@ const PAGE_KEYS: i64 = 1000;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("make-mirror", "Makes a mirror at the destination etcd cluster")
         .arg(arguments("destination"))
         .arg(text("prefix", "copy only the keys with this prefix"))
@@ -67,7 +67,7 @@ pub(super) fn definition() -> Command {
         .arg(text("dest-password", "the password at the destination"))
 }
 
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let [destination] = &matches.arguments()[..] else {
         return Err(Failure::bad_args("make-mirror takes one destination argument"));
     };

@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// How long the command waits for members that make no progress, once the chosen one serves.
 const STUCK_TIME: Duration = Duration::from_secs(20);
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("recover", "Ends a loss of quorum or a conflict of histories, and shows what is lost")
         .arg(text("config-file", "a member's configuration, for the peer URLs and certificates"))
         .arg(list("peer-urls", "the peer URLs of some members; those that they list are asked too"))
@@ -42,7 +42,7 @@ pub(super) fn definition() -> Command {
         .arg(switch("yes", "do not ask"))
 }
 
-pub(super) async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
+pub async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let (urls, members) = connect(runtime, matches)?;
     let survey = members.survey(&urls).await;
     print(overview(&survey, runtime.wall()).as_bytes())?;

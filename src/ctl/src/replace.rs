@@ -38,7 +38,7 @@ use super::cluster::settings;
 /// has applied the removal and has been connected to its peers for five seconds.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("replace", "Replaces a dead member step by step; run it again after each step")
         .arg(arguments("memberID or name"))
         .arg(text("name", "the name of the new member (default: that of the old one)"))
@@ -207,7 +207,7 @@ fn unstarted_learner(members: &[Member]) -> Option<&Member> {
     members.iter().find(|member| member.is_learner && member.name.is_empty())
 }
 
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let wanted = Wanted::of(matches)?;
     let request = MemberListRequest { linearizable: true };
     let listed = shell.client()?.member_list(request, shell.limit()).await.map_err(|error| {

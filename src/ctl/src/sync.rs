@@ -34,7 +34,7 @@ impl Wanted {
     }
 }
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("sync", "Adds and removes members until the cluster has the listed voters")
         .arg(arguments("NAME=PEER_URL,..."))
         .arg(switch("wait", "also wait until all listed members are healthy voters"))
@@ -101,7 +101,7 @@ pub fn next_step<'a>(
     }
 }
 
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let wanted = parse(&lossy(&matches.arguments().join(&b',')))?;
     if wanted.is_empty() {
         return Err(Failure::bad_args("member sync needs all members, as in --initial-cluster"));

@@ -19,27 +19,26 @@ use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, Target
 use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use mainstay_runtime::timeout;
-use mainstay_shell::cli::{self, Args, arguments, command};
+use mainstay_shell::cli::{Args, arguments, command, self};
 use mainstay_shell::failure::{Failure, Outcome, exit};
 use mainstay_shell::text::quote;
 use mainstay_shell::words::{decimal, lossy};
-use mainstay_shell::{Shell, print};
+use mainstay_shell::{Shell, print, unused};
 
-use super::kv;
 use crate::lines::{quoted, trimmed, words};
-use crate::unused;
+use super::kv;
 
 /// How long the command waits for the end of its input after the transaction. A program may keep
 /// the pipe open until it has the result.
 const END_WAIT: Duration = Duration::from_millis(250);
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("txn", "Processes all requests on stdin in one transaction")
         .arg(arguments(""))
         .arg(cli::switch("interactive", "Prompt for each part").short('i'))
 }
 
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     if !matches.arguments().is_empty() {
         return Err(Failure::bad_args("txn command does not accept argument"));
     }

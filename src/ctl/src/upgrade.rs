@@ -12,7 +12,7 @@ use mainstay_shell::failure::{Outcome, failed};
 /// timeout is extended by as much.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     group("upgrade", "Shows and ends a rolling upgrade")
         .subcommand(command(
             "finalize",
@@ -25,7 +25,7 @@ pub(super) fn definition() -> Command {
         ))
 }
 
-pub(super) async fn run(shell: &Shell, action: &str) -> Outcome {
+pub async fn run(shell: &Shell, action: &str) -> Outcome {
     let client = shell.client()?;
     let limit = shell.limit().map(|limit| limit + MEMBER_TIMEOUT);
     let explain = |error: mainstay_client::Error| match error.code() {

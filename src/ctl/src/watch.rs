@@ -17,13 +17,12 @@ use mainstay_shell::printer::watch::kind;
 use mainstay_shell::printer::{Style, render};
 use mainstay_shell::text::quote;
 use mainstay_shell::words::range;
-use mainstay_shell::{Shell, print};
+use mainstay_shell::{Shell, print, unused};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use crate::lines::{trimmed, words};
-use crate::unused;
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("watch", "Watches events stream on keys or prefixes")
         .arg(arguments("key [range_end]"))
         .arg(
@@ -101,7 +100,7 @@ fn wanted(matches: &ArgMatches, mut args: Vec<Vec<u8>>) -> Result<Wanted, String
     Ok(Wanted { spec, exec })
 }
 
-pub(super) async fn run(
+pub async fn run(
     shell: &Shell,
     matches: &ArgMatches,
     args: &[OsString],

@@ -109,7 +109,6 @@ pub use self::identity::{NO_BACKUP, claim_log, is_db_file, is_mixed, log_owner};
 pub use self::layout::{DataDirPaths, has_member_files};
 use mainstay_store::machine::{Machine, MachineOptions};
 
-use crate::records;
 use self::open_log::OpenedLog;
 
 /// A fresh member's identity and its cluster.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches};
 use futures_util::future::join_all;
-use mainstay_client::{Client, Error};
+use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use mainstay_runtime::Instant;
 use mainstay_shell::Shell;
@@ -18,7 +18,6 @@ use mainstay_shell::cli::list;
 use mainstay_shell::failure::Outcome;
 use mainstay_shell::silence::Silence;
 use mainstay_stats::{Repair, Scrape, Stats};
-use tonic::Code;
 
 /// Defines `--metrics-endpoints`, which is needed if the members' client URLs do not serve
 /// `/metrics`.

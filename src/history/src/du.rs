@@ -32,7 +32,7 @@ const KEYS_SHOWN: usize = 5;
 /// How many groups the first table shows, unless `--top` is given.
 const GROUPS_SHOWN: usize = 15;
 
-pub(crate) fn definition() -> Command {
+pub fn definition() -> Command {
     command(
         "du",
         "Shows what fills the store: live data and history by resource, namespace or prefix",
@@ -155,7 +155,7 @@ impl<'a> Layout<'a> {
     }
 }
 
-pub(crate) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let selection = super::named::select(shell, matches, Selection::of_prefix).await?;
     let wants_json = shell.wants_json();
     let layout = Layout::of(matches, wants_json)?;

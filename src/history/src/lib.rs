@@ -31,15 +31,15 @@ use serde_json::{Value, json};
 
 pub use self::decoded::{Decoder, with_decoding};
 use self::decoded::{Step, is_plain, plain_values};
-pub(crate) use self::du::{definition as du, run as run_du};
+pub use self::du::{definition as du, run as run_du};
 pub use self::named::object_key;
 use self::output::{Item, print_items};
-pub(crate) use self::restore::{run_unprotect, unprotect};
-pub(crate) use self::rewind::{definition as rewind, run as run_rewind};
+pub use self::restore::{run_unprotect, unprotect};
+pub use self::rewind::{definition as rewind, run as run_rewind};
 use self::source::{Selection, Source};
 use self::spill::{Values, scratch_failed};
 use self::state::{Compare, Versions, compare};
-pub(crate) use self::undelete::{definition as undelete, run as run_undelete};
+pub use self::undelete::{definition as undelete, run as run_undelete};
 use mainstay_backups::archives::{RESTORE_POINT_HELP, restore_point_of};
 use mainstay_shell::cli::{arguments, command, list, switch, text};
 use mainstay_shell::failure::{Failure, Outcome, failed};
@@ -63,16 +63,16 @@ fn sources() -> [Arg; 3] {
     ]
 }
 
-pub(crate) fn namespace() -> Arg {
+pub fn namespace() -> Arg {
     list("namespace", "only these namespaces of Kubernetes and their objects").short('n')
 }
 
 /// Adds the flags that choose a restore point and its source.
-pub(crate) fn with_restore_point(command: Command) -> Command {
+pub fn with_restore_point(command: Command) -> Command {
     command.arg(text("at", RESTORE_POINT_HELP)).args(sources())
 }
 
-pub(crate) fn history() -> Command {
+pub fn history() -> Command {
     with_decoding(command("history", "Lists the revisions of a key with time, lease and value"))
         .arg(arguments("key or TYPE/NAME"))
         .arg(switch("prefix", "list the changes of all keys with this prefix"))
@@ -84,7 +84,7 @@ pub(crate) fn history() -> Command {
         .args(sources())
 }
 
-pub(crate) fn diff() -> Command {
+pub fn diff() -> Command {
     with_decoding(command(
         "diff",
         "Lists the keys that were created, changed and deleted between two times",
@@ -111,7 +111,7 @@ fn shown(key: &[u8]) -> String {
     printable(&lossy(key))
 }
 
-pub(crate) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let selection = named::select(shell, matches, Selection::of_key).await?;
     let from = restore_point_of(shell, matches, "from")?;
     let decoder = Decoder::of(matches)?;
@@ -303,7 +303,7 @@ fn print_table(lines: Vec<Line>, is_decoded: bool) -> Outcome {
     print_items(rows, /* is_json */ false)
 }
 
-pub(crate) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let selection = named::select(shell, matches, Selection::of_prefix).await?;
     let decoder = Decoder::of(matches)?;
     let wants_json = shell.wants_json();

@@ -24,7 +24,7 @@ use super::{named, namespace, shown, with_restore_point};
 /// How many namespaces the error about a missing scope lists.
 const NAMESPACES_SHOWN: usize = 30;
 
-pub(crate) fn definition() -> Command {
+pub fn definition() -> Command {
     let about = "Takes keys back to an earlier state, while the cluster runs";
     with_restore_point(command("rewind", about))
         .arg(arguments("prefix or TYPE/NAME…"))
@@ -65,7 +65,7 @@ struct Rewind<'a> {
     now: State,
 }
 
-pub(crate) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let at = restore_point_of(shell, matches, "at")?;
     let source = Source::open(shell, matches).await?;
     let selection = selection_of(matches, &source)?;

@@ -1,4 +1,5 @@
-//! Histograms, mostly of durations.
+//! Histograms, mostly of durations. Those of prometheus-client take a lock for each observation,
+//! which all serving threads would share in each request.
 //!
 //! A histogram counts in whole numbers, such as nanoseconds. Only a reader converts them to the
 //! unit of the metric.

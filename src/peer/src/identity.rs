@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use tracing::warn;
 
 /// The gRPC service.
-pub struct IdentityApi {
+pub(crate) struct IdentityApi {
     pub repairs: Arc<Repairs>,
     pub audit: Audit,
     /// `None` while the member starts or waits.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use http::Response;
+use axum::http::Response;
 use mainstay_audit::Audit;
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::grpc::Grpc;

@@ -25,7 +25,7 @@ use mainstay_store::cluster::UnsafeChange;
 use mainstay_types::{Index, LeaseId, NodeId, Revision, Term};
 use tokio::sync::{mpsc, oneshot};
 use tonic::codegen::tokio_stream::Stream;
-use tonic::codegen::tokio_stream::wrappers::ReceiverStream as Receiver;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::receive_snapshot::{Arrivals, Target};
@@ -122,7 +122,7 @@ impl Peer for PeerApi {
         let id = number(TRANSFER_HEADER);
         let id = id.ok_or_else(|| Status::invalid_argument("the transfer has no id"))?;
         let reports =
-            Receiver(self.arrivals.receive(id, Speaker::of(&request), request.into_inner()));
+            ReceiverStream::new(self.arrivals.receive(id, Speaker::of(&request), request.into_inner()));
         let mut response = Response::<Self::TransferSnapshotStream>::new(Box::pin(reports));
         // Tell the sender that this transfer can resume after a restart. That is only the case
         // during a repair.
@@ -220,7 +220,7 @@ impl Peer for PeerApi {
         let transfer_id = number(TRANSFER_HEADER);
         let parts_received = number(PARTS_HEADER);
         let respond = |id: u64, parts| {
-            let mut response = Response::<Self::CopyStateStream>::new(Box::pin(Receiver(parts)));
+            let mut response = Response::<Self::CopyStateStream>::new(Box::pin(ReceiverStream::new(parts)));
             response.metadata_mut().insert(TRANSFER_HEADER, id.into());
             response
         };

@@ -14,17 +14,17 @@ use tonic::{Request, Status};
 
 /// The caller of a request. `None` stands for one that may speak for any member.
 #[derive(Clone)]
-pub struct Speaker(Option<Arc<ConnectionInfo>>);
+pub(crate) struct Speaker(Option<Arc<ConnectionInfo>>);
 
 impl Speaker {
-    pub fn of<T>(request: &Request<T>) -> Self {
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
         let connection = request.extensions().get::<Arc<ConnectionInfo>>();
         Self(connection.filter(|it| it.names_member).cloned())
     }
 
     /// Fails unless the caller is the member of one of the `seats`. A member that has never started
     /// has no name yet, so its certificate must be valid for its URL.
-    pub fn check_among(&self, seats: &[Seat]) -> Result<(), Status> {
+    pub(crate) fn check_among(&self, seats: &[Seat]) -> Result<(), Status> {
         let Some(connection) = &self.0 else { return Ok(()) };
         let certificate = connection.identity.as_ref();
         let name = certificate.map_or("", |it| it.common_name());
@@ -47,7 +47,7 @@ impl Speaker {
 
     /// Fails if `id` is another member than the caller. An unknown id passes, because a member that
     /// lags must hear its new leader. The caller must not send any data to such an id.
-    pub fn check(&self, members: &Membership, id: NodeId) -> Result<(), Status> {
+    pub(crate) fn check(&self, members: &Membership, id: NodeId) -> Result<(), Status> {
         if self.0.is_none() {
             return Ok(());
         }

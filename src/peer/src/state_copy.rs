@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mainstay_member::driver::event::StateCopy;
 use mainstay_member::frontend::{Chunked, LocalMember};
-use mainstay_member::outbox::STALL_MAX;
+use mainstay_member::outbox::{Outbox as _, STALL_MAX};
 use mainstay_proto::internal as wire;
 use mainstay_runtime::{Executor, timeout};
 use mainstay_store::codec::chunks::{copy_envelope, encode_chunk};

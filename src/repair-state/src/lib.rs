@@ -51,7 +51,7 @@ pub struct Repairs {
     runtime: Runtime,
     pub paths: DataDirPaths,
     /// The value of `--auto-repair`.
-    pub(crate) is_automatic: bool,
+    pub is_automatic: bool,
     /// Tells peers that this member is about to stop for a rebuild, so that they do not count on it
     /// for a quorum. It is already set while the member checks whether stopping is safe.
     pub is_leaving: AtomicBool,
@@ -187,7 +187,7 @@ impl Repairs {
 
     /// Clears the recorded fault after `storage` has proved to be intact, unless it has failed
     /// since. A fault more severe than `Finding::Damaged` is kept.
-    pub(crate) async fn clear_store_finding(&self, storage: &Storage) {
+    pub async fn clear_store_finding(&self, storage: &Storage) {
         // Intact tables do not refute a write that has just failed.
         if storage.damage().is_some() || storage.poisoned().is_some() {
             return;
@@ -237,7 +237,7 @@ impl Repairs {
     }
 
     /// Returns `Report::origin` without the rest of the report.
-    pub(crate) fn origin(&self) -> Option<HistoryName> {
+    pub fn origin(&self) -> Option<HistoryName> {
         HistoryName::new(self.state().record.origin)
     }
 
@@ -280,12 +280,12 @@ impl Repairs {
         Ok(())
     }
 
-    pub(crate) fn note_client_write(&self) {
+    pub fn note_client_write(&self) {
         self.state().last_write_time = Some(self.runtime.wall().as_secs());
     }
 
     /// Completes when an order has arrived.
-    pub(crate) async fn ordered(&self) {
+    pub async fn ordered(&self) {
         self.order_arrived.notified().await;
     }
 
@@ -331,7 +331,7 @@ impl Repairs {
     }
 
     /// Publishes the folders in quarantine, and logs the new ones.
-    pub(crate) fn show_quarantine(&self, folders: Vec<Folder>) {
+    pub fn show_quarantine(&self, folders: Vec<Folder>) {
         let known = self.quarantine();
         for folder in folders.iter().filter(|new| known.iter().all(|old| old.path != new.path)) {
             let path = folder.path.display();
@@ -358,7 +358,7 @@ impl Repairs {
     }
 
     /// Returns `true` if the quarantine has files that the member may delete.
-    pub(crate) fn has_proved_files(&self) -> bool {
+    pub fn has_proved_files(&self) -> bool {
         self.state().quarantine.iter().any(|it| it.state != quarantine::State::Unproved)
     }
 

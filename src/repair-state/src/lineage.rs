@@ -47,7 +47,7 @@ impl Lineage {
     }
 
     /// Notes the new `entries` of `node`. Call it before any message about them is sent.
-    pub(crate) fn follow(&self, node: &Node, entries: &[Entry]) {
+    pub fn follow(&self, node: &Node, entries: &[Entry]) {
         let state = &mut *self.state();
         let history = &mut state.history;
         let last = node.last();
@@ -67,30 +67,30 @@ impl Lineage {
         state.watermark = state.watermark.max(node.commit().min(node.persisted()));
     }
 
-    pub(crate) fn history(&self) -> History {
+    pub fn history(&self) -> History {
         self.state().history.clone()
     }
 
     /// Returns a number that changes when the history gets a new term or name.
-    pub(crate) fn version(&self) -> u64 {
+    pub fn version(&self) -> u64 {
         self.state().version
     }
 
     /// Returns how far this member's WAL is durable and committed.
-    pub(crate) fn watermark(&self) -> Index {
+    pub fn watermark(&self) -> Index {
         self.state().watermark
     }
 
     /// Returns the highest watermark that is known of each other directory.
-    pub(crate) fn watermarks(&self) -> Vec<(StoreId, Index)> {
+    pub fn watermarks(&self) -> Vec<(StoreId, Index)> {
         self.state().watermarks.iter().map(|(store, index)| (*store, *index)).collect()
     }
 
-    pub(crate) fn watermark_of(&self, store: StoreId) -> Index {
+    pub fn watermark_of(&self, store: StoreId) -> Index {
         self.state().watermarks.get(&store).copied().unwrap_or_default()
     }
 
-    pub(crate) fn note_watermark(&self, store: StoreId, index: Index) {
+    pub fn note_watermark(&self, store: StoreId, index: Index) {
         let watermarks = &mut self.state().watermarks;
         let known = watermarks.entry(store).or_default();
         *known = index.max(*known);
@@ -104,7 +104,7 @@ impl Lineage {
 
     /// Fails if a peer remembers a higher watermark than this member's WAL has reached, which
     /// proves that the WAL has lost entries.
-    pub(crate) fn check_watermark(&self, acknowledged: Index) -> Result<(), String> {
+    pub fn check_watermark(&self, acknowledged: Index) -> Result<(), String> {
         let last = self.state().history.last;
         if acknowledged <= last {
             return Ok(());
@@ -112,7 +112,7 @@ impl Lineage {
         Err(mainstay_raft::Violation::LostEntries { acknowledged, last }.to_string())
     }
 
-    pub(crate) fn has_forked_from(&self, other: &History) -> bool {
+    pub fn has_forked_from(&self, other: &History) -> bool {
         matches!(self.state().history.compare(other), Comparison::Forked { .. })
     }
 
@@ -124,7 +124,7 @@ impl Lineage {
     }
 
     /// Returns the last position that one of the `members` has committed.
-    pub(crate) fn committed_by(&self, members: impl Fn(NodeId) -> bool) -> LogPosition {
+    pub fn committed_by(&self, members: impl Fn(NodeId) -> bool) -> LogPosition {
         let commits = &mut self.state().commits;
         commits.retain(|id, _| members(*id));
         commits.values().copied().max().unwrap_or_default()

@@ -43,7 +43,7 @@ impl LostRevocations {
 
     /// Drops the certificates that root has revoked or reinstated, and updates the file in the
     /// background. If that fails, they are only reported again after the next start.
-    pub(crate) fn forget(self: &Arc<Self>, ids: &[String]) {
+    pub fn forget(self: &Arc<Self>, ids: &[String]) {
         let ids = BTreeSet::from_iter(ids);
         let dropped = self.list().extract_if(.., |it| ids.contains(&it.id)).count();
         if dropped > 0 {

@@ -10,14 +10,14 @@ use tracing::{info, warn};
 
 /// The time limit for all lookups together, as in etcd. In Kubernetes, the name of a member can
 /// appear in DNS only after the member has started.
-pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pause after a failed lookup.
 const LOOKUP_RETRY: Duration = Duration::from_secs(1);
 
 /// Replaces the default advertised URLs if the member listens on all addresses. The default is
 /// `localhost`, which other machines cannot use.
-pub(crate) fn use_default_host(config: &mut Config, runtime: &Runtime) {
+pub fn use_default_host(config: &mut Config, runtime: &Runtime) {
     if !config.needs_default_host() {
         return;
     }
@@ -52,7 +52,7 @@ pub(crate) async fn look_up(
 }
 
 /// Looks up the address of a host. It repeats failed lookups until the deadline.
-pub(crate) async fn address_of(
+pub async fn address_of(
     runtime: &Runtime,
     host: &str,
     deadline: Instant,

@@ -17,7 +17,7 @@ use super::recovery::{Opened, Recovery};
 
 /// Opens the data directory, creating or repairing it if necessary, and applies
 /// `--force-new-cluster`. Fails if the member's own data says that it was removed.
-pub(crate) async fn boot(recovery: Recovery<'_>) -> Result<Opened, StartError> {
+pub async fn boot(recovery: Recovery<'_>) -> Result<Opened, StartError> {
     let Recovery { config, runtime, repairs, .. } = recovery;
     if config.unsafe_no_fsync {
         warn!(

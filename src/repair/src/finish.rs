@@ -15,7 +15,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Marks a repair as finished once the member has caught up, and clears its CORRUPT alarm. After a
 /// rejoin, first waits until the member is promoted, because a learner would reject client
 /// requests.
-pub(crate) async fn finish(local: &LocalMember) {
+pub async fn finish(local: &LocalMember) {
     let Record { unfinished, has_served, .. } = local.repairs().record();
     if unfinished.is_some() {
         wait_until_restored(local).await;

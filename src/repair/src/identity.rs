@@ -9,15 +9,13 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use mainstay_command::Op;
 use mainstay_datadir::findings::Finding;
-use mainstay_datadir::report::of_state;
-use mainstay_identity::{Clock, History, Report, Settings, Step, decide};
-use mainstay_member::frontend::{Levels, LocalMember};
+use mainstay_identity::{Clock, Report, Settings, Step, decide};
+use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_peer::transport::survey;
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Backoff, Runtime};
 use mainstay_tls::ClientTls;
-use mainstay_types::NodeId;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 

@@ -49,7 +49,7 @@ const ROUNDS_MAX: u32 = 64;
 pub type AnswerProbes<'a> = Box<dyn FnMut() + Send + Sync + 'a>;
 
 /// The state of a starting member while it imports, creates, repairs or opens its data directory.
-pub(crate) struct Recovery<'a> {
+pub struct Recovery<'a> {
     pub(crate) config: &'a Config,
     pub(crate) runtime: &'a Runtime,
     pub(crate) repairs: &'a Arc<Repairs>,
@@ -71,15 +71,15 @@ pub(crate) struct Recovery<'a> {
     pub(crate) began: Instant,
     pub(crate) lock: Arc<Lock>,
     /// Where the directory lay when it was locked.
-    pub(crate) place: Place,
+    pub place: Place,
     answer_probes: AnswerProbes<'a>,
 }
 
 /// A member that may run.
-pub(crate) struct Opened {
-    pub(crate) booted: Booted,
+pub struct Opened {
+    pub booted: Booted,
     /// The settings with which the running member checks its identity.
-    pub(crate) settings: Settings,
+    pub settings: Settings,
 }
 
 /// What one decision was based on, and what it says.
@@ -122,7 +122,7 @@ impl From<StartError> for Obstacle {
 
 impl<'a> Recovery<'a> {
     /// Locks the data directory.
-    pub(crate) fn new(
+    pub fn new(
         config: &'a Config,
         runtime: &'a Runtime,
         repairs: &'a Arc<Repairs>,

@@ -14,7 +14,7 @@ const REPLACE: &str = "replace this member: run `mainstayctl member replace ID`,
                        with empty directories and the settings that this command prints";
 
 /// Adds the remedy to an error that reports lost data.
-pub(crate) fn add(error: StartError, config: &Config, has_store: bool) -> StartError {
+pub fn add(error: StartError, config: &Config, has_store: bool) -> StartError {
     match error.loss() {
         Some(loss) => {
             StartError::DataLost { error: Box::new(error), remedy: remedy(loss, config, has_store) }
@@ -58,7 +58,7 @@ pub(crate) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
 /// Returns how an operator runs `mainstayctl recover` for this member. With the chart, that is in
 /// the member's own pod, because no other kind of pod has a peer certificate. The image has no
 /// shell, so `kubectl` has to start the program itself.
-pub(crate) fn recover_command(config: &Config) -> RecoverCommand {
+pub fn recover_command(config: &Config) -> RecoverCommand {
     let program = match &config.chart_pod {
         Some(pod) => {
             format!(

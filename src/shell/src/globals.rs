@@ -57,7 +57,7 @@ const OWN_VARIABLES: [(&str, &str); 2] = [
 
 /// The definitions of the global flags. They are hidden in the help of each command, and `options`
 /// lists them.
-pub(crate) fn flags() -> Vec<Arg> {
+pub fn flags() -> Vec<Arg> {
     let flags = vec![
         list("endpoints", "gRPC endpoints").default_value("127.0.0.1:2379"),
         switch("debug", "print every flag's value to stderr"),
@@ -175,11 +175,11 @@ impl<'a> Merged<'a> {
     }
 
     /// Tells whether a flag was set explicitly, on the command line or in the environment.
-    pub(crate) fn is_set(&self, name: &str) -> bool {
+    pub fn is_set(&self, name: &str) -> bool {
         Self::is_given(self.matches, name) || self.variable(name).is_some()
     }
 
-    pub(crate) fn flag(&self, name: &str) -> bool {
+    pub fn flag(&self, name: &str) -> bool {
         self.get(name, |value| read_bool(value).ok()).unwrap_or(false)
     }
 
@@ -251,7 +251,7 @@ impl Globals {
 
     /// With `--discovery-srv`, replaces the endpoints with those in the domain's SRV records. If no
     /// record is usable, the endpoints stay unchanged.
-    pub(crate) async fn discover(&mut self, dns: &dyn Resolver) -> Outcome {
+    pub async fn discover(&mut self, dns: &dyn Resolver) -> Outcome {
         if self.discovery_srv.is_empty() {
             return Ok(());
         }
@@ -279,7 +279,7 @@ impl Globals {
     }
 
     /// For `--debug`: prints each flag as the variable that would set it.
-    pub(crate) fn explain(merged: &Merged<'_>, names: &[&str]) {
+    pub fn explain(merged: &Merged<'_>, names: &[&str]) {
         for name in names {
             let variable = format!("ETCDCTL_{}", name.to_ascii_uppercase().replace('-', "_"));
             let value = match merged.variable(name) {

@@ -13,6 +13,7 @@ pub mod printer;
 pub mod prompt;
 pub mod silence;
 pub mod text;
+pub mod unused;
 pub mod words;
 
 use std::io::Write;

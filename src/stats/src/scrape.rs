@@ -1,4 +1,5 @@
-//! One reading of a server's metrics, from the text format of Prometheus.
+//! One reading of a server's metrics, from the text format of Prometheus. The crate
+//! prometheus-parse would add a second library for dates to the build of the server.
 
 use std::collections::BTreeMap;
 

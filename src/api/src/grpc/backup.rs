@@ -9,7 +9,7 @@ use mainstay_store::auth::Auth;
 use mainstay_store::machine::backup::Piece;
 use tokio::sync::mpsc;
 use tonic::Status;
-use tonic::codegen::tokio_stream::wrappers::ReceiverStream as Receiver;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
 use super::fail;
 use super::send_timeout::{Aborted, SendTimeout, too_slow};
@@ -28,7 +28,7 @@ pub(super) fn stream(
     handle: &Handle,
     backup: BackupStream,
     guard: StreamGuard,
-) -> Receiver<Message> {
+) -> ReceiverStream<Message> {
     let (messages, stream) = mpsc::channel(MESSAGES_MAX);
     let runtime = handle.runtime().clone();
     let version = backup.version();
@@ -41,7 +41,7 @@ pub(super) fn stream(
             let _ = sending.messages.send(Err(status)).await;
         }
     });
-    Receiver(stream)
+    ReceiverStream::new(stream)
 }
 
 /// The state of the task that sends one backup to its client.

@@ -19,6 +19,7 @@ use mainstay_runtime::Executor;
 use mainstay_types::Revision;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{Changes, Queue, delete, first_key, if_created_at, put, relayed};
@@ -111,7 +112,7 @@ impl Election for Api {
             let _ = responses.send(Err(ended)).await;
         };
         self.handle.runtime().spawn(Executor::Serve, "observe", task);
-        Ok(Response::new(Box::pin(tonic::codegen::tokio_stream::wrappers::ReceiverStream(stream))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
     async fn resign(

@@ -7,12 +7,11 @@ use std::pin::Pin;
 use mainstay_config::PROGRAM;
 use mainstay_proto::health::health_check_response::ServingStatus;
 use mainstay_proto::health::health_server::Health;
-use mainstay_proto::health::{
-    HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
-};
+use mainstay_proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse};
 use mainstay_runtime::Executor;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{Api, ServedBy};
@@ -73,6 +72,6 @@ impl Health for Api {
                 }
             }
         });
-        Ok(Response::new(Box::pin(tonic::codegen::tokio_stream::wrappers::ReceiverStream(stream))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }

@@ -9,10 +9,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use mainstay_budget::Charge;
-use mainstay_command::{KeyValue, Range, Txn};
-use mainstay_command::{
-    LaterOf, LongRange, Op, Outcome, RangeChunk, RangeOutcome, SortOrder, SortTarget,
-};
+use mainstay_command::{KeyValue, LaterOf, LongRange, Op, Outcome, Range, RangeChunk, RangeOutcome, SortOrder, SortTarget, Txn};
 use mainstay_member::frontend::Caller;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::Kv;
@@ -21,6 +18,7 @@ use mainstay_store::mvcc::Read;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::large_response::{LARGE_BYTES, Summarised, Summary};
@@ -127,7 +125,7 @@ impl Kv for Api {
             }
         });
         Ok(Response::new(Box::pin(
-            tonic::codegen::tokio_stream::wrappers::ReceiverStream(stream).map(|next| next.map(|(chunk, _charge)| chunk)),
+            ReceiverStream::new(stream).map(|next| next.map(|(chunk, _charge)| chunk)),
         )))
     }
 

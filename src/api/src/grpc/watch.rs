@@ -23,7 +23,6 @@ use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 use mainstay_budget::Charge;
@@ -77,17 +76,6 @@ const EVENT_FIELD_BYTES: usize = 8;
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
 type Responses = mpsc::Sender<Result<Batch<EncodedWatchResponse>, Status>>;
-
-/// Turns the receiver of a channel into the stream type that tonic needs.
-pub(super) struct Receiver<T>(pub(super) mpsc::Receiver<T>);
-
-impl<T> Stream for Receiver<T> {
-    type Item = T;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
-        self.0.poll_recv(cx)
-    }
-}
 
 #[tonic::async_trait]
 impl Watch for Api {

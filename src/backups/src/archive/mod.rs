@@ -12,7 +12,7 @@ use mainstay_shell::Shell;
 use mainstay_shell::cli::{Args, group, text};
 use mainstay_shell::failure::Outcome;
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     let commands = care::definitions().into_iter().chain(run::definitions());
     let mut commands: Vec<_> =
         commands.chain([restore::definition(), status::definition()]).collect();
@@ -21,7 +21,7 @@ pub(super) fn definition() -> Command {
         .subcommands(commands)
 }
 
-pub(super) async fn dispatch(shell: &Shell, name: &str, matches: &ArgMatches) -> Outcome<u8> {
+pub async fn dispatch(shell: &Shell, name: &str, matches: &ArgMatches) -> Outcome<u8> {
     match name {
         "acknowledge" => care::acknowledge(shell, matches).await?,
         "expire" => care::expire(shell, matches).await?,

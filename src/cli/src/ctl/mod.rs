@@ -14,6 +14,8 @@ mod basic;
 mod commands;
 mod help;
 pub(crate) mod parse;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

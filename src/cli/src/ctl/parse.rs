@@ -58,21 +58,12 @@ fn unknown_command(parent: &Command, path: &str, word: &str) -> Stop {
     Stop { code: 1, text }
 }
 
-/// Returns the full name of the chosen command, such as `member list`, and its own matches.
-pub(crate) fn path_of(mut matches: &ArgMatches) -> (String, &ArgMatches) {
-    let mut names = Vec::new();
-    while let Some((name, below)) = matches.subcommand() {
-        names.push(name);
-        matches = below;
-    }
-    (names.join(" "), matches)
-}
-
 #[cfg(test)]
 mod tests {
     use mainstay_shell::cli::Args;
 
-    use mainstay_shell::cli::*;
+    use super::*;
+
 
     fn read(line: &str) -> Result<ArgMatches, Stop> {
         parse(&line.split(' ').map(OsString::from).collect::<Vec<_>>())

@@ -32,7 +32,7 @@ const CHECK_PAUSE: Duration = Duration::from_secs(1);
 const COPY_WARNING: &str = "Warning: after the switch, a job that copies member/snap/db will \
     still succeed, but save no data. Such backups must use `snapshot save` instead.";
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("switch", "Replaces etcd with Mainstay on all members, or the reverse")
         .arg(switch("check", "only report whether the members are ready"))
         .arg(switch("back", "replace Mainstay with etcd"))
@@ -40,7 +40,7 @@ pub(super) fn definition() -> Command {
         .arg(integer("port-offset", "the members' --switch-port-offset").default_value("113"))
 }
 
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let client = shell.client()?;
     let wanted = etcd_minor(matches.string("etcd-version"))?;
     if wanted.is_some() && !matches.flag("back") {

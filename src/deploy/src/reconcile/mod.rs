@@ -52,7 +52,7 @@ const FOUNDED: &str = "mainstay/founded";
 
 const READINESS_PORT: u16 = 2381;
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     cli::command("reconcile", "Runs the controller of the Helm chart, inside its admin pod")
         .arg(cli::text("statefulset", "the name of the members' StatefulSet").required(true))
         .arg(cli::text("checksum", "act only while the StatefulSet has these values"))
@@ -91,7 +91,7 @@ struct Record {
     accounts: accounts::Managed,
 }
 
-pub(super) async fn run(
+pub async fn run(
     shell: &Shell,
     matches: &ArgMatches,
     environment: &BTreeMap<String, String>,

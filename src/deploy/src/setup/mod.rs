@@ -42,7 +42,7 @@ use self::request::{is_given, values};
 use self::running::Running;
 use self::settings::Settings;
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("setup", "Writes the certificates and configuration files of a cluster with TLS")
         .arg(arguments("NAME=HOST[:PORT]"))
         .arg(
@@ -84,7 +84,7 @@ pub(super) fn definition() -> Command {
 
 /// Runs `setup`: applies the command line to the cluster in `setup.json`, creates or updates the
 /// files of each member and client, and then tells the running cluster what it must know.
-pub(super) async fn run(runtime: Runtime, matches: &ArgMatches) -> Outcome<u8> {
+pub async fn run(runtime: Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let dir = std::path::absolute(matches.string("dir")).map_err(failed)?;
     if dir.to_str().is_none_or(|it| printable(it) != it) {
         return Err(Failure::bad_args("the path of --dir must be printable UTF-8"));

@@ -69,7 +69,7 @@ const CHECKS: [(&str, RunCheck); 16] = [
     ("backup", backups::check),
 ];
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("doctor", "Says what is wrong with the cluster, why it matters, and how to fix it")
         .arg(text(
             "backups",
@@ -96,7 +96,7 @@ pub(super) fn definition() -> Command {
         ))
 }
 
-pub(super) async fn run(
+pub async fn run(
     shell: &Shell,
     matches: &ArgMatches,
     environment: &BTreeMap<String, String>,

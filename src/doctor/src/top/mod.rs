@@ -27,7 +27,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 const KEY_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) fn definition() -> Command {
+pub fn definition() -> Command {
     command("top", "Shows members, rates, latencies, alarms and the busiest key prefixes, live")
         .arg(duration("interval", "the time between two updates").default_value("2s"))
         .arg(switch("once", "print one view as plain text; the default without a terminal"))
@@ -35,7 +35,7 @@ pub(super) fn definition() -> Command {
         .arg(metrics_flag())
 }
 
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let interval = matches.get_one::<Duration>("interval").copied().unwrap_or_default();
     if interval < INTERVAL_MIN {
         return Err(Failure::bad_args(format!("--interval must be at least {INTERVAL_MIN:?}")));

@@ -30,7 +30,7 @@ use self::planning::Plan;
 pub(super) use self::refusals::{Refusal, check_request, gap};
 pub(super) use self::table::counted;
 pub(super) use self::target::Target;
-pub(crate) use self::volumes::{definition as unprotect, run as run_unprotect};
+pub use self::volumes::{definition as unprotect, run as run_unprotect};
 use mainstay_shell::cli::{Args, switch, text};
 use mainstay_shell::failure::{Outcome, failed};
 use mainstay_shell::pasted::access_flags;

@@ -130,7 +130,7 @@ impl Guard<'_> {
     }
 }
 
-pub(crate) fn definition() -> Command {
+pub fn definition() -> Command {
     let about = "Gives volumes the reclaim policies that they had before a rewind or an undelete";
     command("unprotect-volumes", about)
         .arg(arguments("the API server's --etcd-prefix (default: /registry)"))
@@ -139,7 +139,7 @@ pub(crate) fn definition() -> Command {
         .arg(switch("yes", "do not ask, even at a terminal"))
 }
 
-pub(crate) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let root = match &matches.arguments()[..] {
         [] => DEFAULT_ROOT.to_owned(),
         [root] if root.starts_with(b"/") => format!("{}/", lossy(root).trim_end_matches('/')),

@@ -29,7 +29,7 @@ use super::source::{Selection, Source};
 use super::state::State;
 use super::{named, namespace, with_restore_point};
 
-pub(crate) fn definition() -> Command {
+pub fn definition() -> Command {
     with_restore_point(command(
         "undelete",
         "Puts back the keys of the last deletion, or with --at, all missing keys of that time",
@@ -61,7 +61,7 @@ struct Found {
     roots: BTreeSet<String>,
 }
 
-pub(crate) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     if matches.arguments().len() > 1 {
         return Err(Failure::bad_args("undelete takes one key or object; rewind takes several"));
     }

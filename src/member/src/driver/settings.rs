@@ -20,7 +20,7 @@ use crate::disk_space::DiskSpace;
 use crate::outbox::PeerAddress;
 use super::ENTRIES_PER_PAGE_MAX;
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Settings {
     pub id: NodeId,
     /// The length of a tick.

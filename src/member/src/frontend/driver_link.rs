@@ -182,13 +182,13 @@ impl DriverLink {
 
     /// Makes the driver record a fault of the data directory (`finding`) and stop the member, so
     /// that the next start can repair it.
-    pub(crate) fn stop_for(&self, finding: Finding, reason: String) {
+    pub fn stop_for(&self, finding: Finding, reason: String) {
         // An error means that the driver has stopped already.
         let _ = self.events.send(Event::Found(finding, reason));
     }
 
     /// Tells the driver that `peer` knows of this member's removal.
-    pub(crate) fn told_removed(&self, peer: NodeId) {
+    pub fn told_removed(&self, peer: NodeId) {
         // An error means that the driver has stopped already.
         let _ = self.events.send(Event::ToldRemoved(peer));
     }
@@ -221,7 +221,7 @@ impl DriverLink {
     }
 
     /// Returns how far the member `of` has replicated the log. This member must be the leader.
-    pub(crate) async fn progress(&self, of: NodeId) -> Result<Replication, ServeError> {
+    pub async fn progress(&self, of: NodeId) -> Result<Replication, ServeError> {
         self.ask(|reply| Event::Progress { of, reply }).await
     }
 
@@ -255,7 +255,7 @@ impl DriverLink {
     }
 
     /// Transfers leadership to another voter. This member must lead.
-    pub(crate) async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
+    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
         self.ask(|reply| Event::Transfer { to, reply }).await
     }
 }

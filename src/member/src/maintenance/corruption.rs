@@ -106,7 +106,7 @@ impl LocalMember {
     /// If this member's store is a copy of another one, returns the log index of the copy. Returns
     /// `None` once the hashes of all voters have matched since then. Until they have, this member's
     /// hash is no independent evidence that the source is correct.
-    pub(super) fn unconfirmed_copy(&self) -> Option<u64> {
+    pub fn unconfirmed_copy(&self) -> Option<u64> {
         let copied = self.reader().store().storage().loaded()?.index.0;
         Some(copied).filter(|copied| *copied > self.repairs().record().confirmed)
     }
@@ -227,7 +227,7 @@ pub async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdict>)) {
 
 /// Returns the pause before the next comparison: `interval`, or longer if the last hash took long
 /// (`hashing`). That bounds the share of CPU and disk time, however large the store is.
-pub(super) fn pause(interval: Duration, hashing: Duration) -> Duration {
+pub fn pause(interval: Duration, hashing: Duration) -> Duration {
     interval.max(hashing.saturating_mul(PAUSE_PER_HASH))
 }
 
@@ -296,13 +296,13 @@ impl Responses {
 
     /// Tells whether a majority of the voters proves the hash of this member (`own`) wrong. Only
     /// the hashes of `witnesses` count against it.
-    pub(crate) fn refute(&self, own: NodeId) -> bool {
+    pub fn refute(&self, own: NodeId) -> bool {
         let mut hashes = self.hashes.clone();
         hashes.retain(|id, _| *id == own || self.witnesses.contains(id));
         matches!(Verdict::of(&hashes, &self.voters), Verdict::Wrong(wrong) if wrong.contains(&own))
     }
 
-    pub(super) fn have_all_voters(&self) -> bool {
+    pub fn have_all_voters(&self) -> bool {
         self.voters.iter().all(|id| self.hashes.contains_key(id))
     }
 
@@ -385,7 +385,7 @@ async fn compare_keys(local: &LocalMember, hashing: &mut Duration) -> Result<(),
 /// Collects the hashes of all members at the newest revision, and returns them with this member's
 /// own result. Returns `None` if concurrent compactions spoil every attempt. Adds the time spent
 /// hashing locally to `hashing`.
-pub(super) async fn hash_keys(
+pub async fn hash_keys(
     local: &LocalMember,
     hashing: &mut Duration,
 ) -> Result<Option<(Responses, HashKv)>, ServeError> {

@@ -40,7 +40,7 @@ impl Periodic {
     }
 
     /// Returns the result of some work, or `None` as soon as the member stops.
-    pub(crate) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             // An error means that the driver has ended.

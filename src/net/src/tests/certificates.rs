@@ -48,7 +48,7 @@ fn tls_clients_are_known_by_their_certificate() {
         ];
         let mut rejections = 0;
         // With TLS 1.3, the client finishes the handshake before the server has its certificate.
-        for version_max in [None, Some(tls::Version::Tls12)] {
+        for version_max in [None, Some(mainstay_tls::Version::Tls12)] {
             for (client_files, reason) in &unauthenticated {
                 let own = client_files.map(|(_, cert, key)| (cert.clone(), key.clone()));
                 let mut options = with(own);
@@ -69,7 +69,7 @@ fn tls_clients_are_known_by_their_certificate() {
         who(&secure_channel(&rt, to, with(Some(old.clone())))).await.expect_err("another CA");
         let trusting_old =
             ServerTlsOptions { trusted_ca_file: Some(version_1("v1-ca.pem")), ..ca.server() };
-        for version_max in [None, Some(tls::Version::Tls12)] {
+        for version_max in [None, Some(mainstay_tls::Version::Tls12)] {
             let mut trusting_old = trusting_old.clone();
             trusting_old.protocol.version_max = version_max;
             let server = secure(&rt, trusting_old).await;
@@ -85,7 +85,7 @@ fn a_certificate_may_be_its_own_ca_on_both_sides() {
         let dir = tempfile::tempdir().expect("dir");
         let wall = Duration::from_secs(1_893_456_000);
         let Generated { cert_file, key_file } =
-            tls::generate(dir.path(), &["127.0.0.1".into()], 1, wall).expect("generated");
+            mainstay_tls::generate(dir.path(), &["127.0.0.1".into()], 1, wall).expect("generated");
         let options =
             ServerTlsOptions { cert_file: cert_file.clone(), key_file, ..Default::default() };
         let server = secure(&rt, options).await;

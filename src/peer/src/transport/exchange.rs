@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_member::outbox::Outbox as _;
 use mainstay_metrics::PeerMetrics;
 use mainstay_net::Channel;
 use mainstay_proto::internal as wire;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use mainstay_config::{TlsSettings, Url};
 use mainstay_net::Security;
 use mainstay_runtime::tokio::{Settings, Tokio};
-use mainstay_tls::ServerTlsOptions;
 use mainstay_tls::testing::Authority;
 
 use super::client_ports::{ClientPort, client_ports};

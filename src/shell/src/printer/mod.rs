@@ -180,7 +180,7 @@ fn json_of_kv(kv: &KeyValue) -> Value {
 
 /// The lines of the `fields` format.
 #[derive(Default)]
-pub struct Lines(pub(crate) String);
+pub struct Lines(pub String);
 
 impl Lines {
     pub fn put(&mut self, name: &str, value: impl std::fmt::Display) -> &mut Self {

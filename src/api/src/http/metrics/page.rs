@@ -1,4 +1,5 @@
-//! Writes metrics in the text format of Prometheus.
+//! Writes metrics in the text format of Prometheus. prometheus-client ends the name of each counter
+//! with `_total`, and several of etcd's have no such ending.
 
 use std::fmt::{Display, Write};
 

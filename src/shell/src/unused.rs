@@ -11,21 +11,22 @@ use std::ffi::OsString;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use mainstay_client::Endpoint;
-use mainstay_shell::cli::Args;
-use mainstay_shell::failure::{Failure, Outcome, exit};
-use mainstay_shell::text::quote;
+
+use crate::cli::Args;
+use crate::failure::{Failure, Outcome, exit};
+use crate::text::quote;
 
 /// The commands and groups that etcdctl has too.
-const OF_ETCDCTL: &str = "alarm,auth,check,compaction,completion,defrag,del,downgrade,elect,\
+pub const OF_ETCDCTL: &str = "alarm,auth,check,compaction,completion,defrag,del,downgrade,elect,\
     endpoint,get,help,lease,lock,make-mirror,member add,member list,member promote,member remove,\
     member update,move-leader,options,put,role,snapshot save,txn,user,version,watch";
 
 /// Our commands and groups that have the output format `json`, and `get` with `--decode`.
-const WITH_JSON: &str = "archive expire,archive restore,archive status,archive verify,\
+pub const WITH_JSON: &str = "archive expire,archive restore,archive status,archive verify,\
     certificate list,diff,doctor,du,get,history,upgrade";
 
 /// The commands that only report, and take no argument. They only warn of one.
-const REPORTS: &str = "endpoint,lease list,member list,options,version";
+pub const REPORTS: &str = "endpoint,lease list,member list,options,version";
 
 /// Flags that mean nothing without another one.
 const NEEDS: [(&str, &str); 2] = [("allow-stale", "archive"), ("etcd-version", "back")];
@@ -34,7 +35,7 @@ const NEEDS: [(&str, &str); 2] = [("allow-stale", "archive"), ("etcd-version", "
 const CONFLICTS: [[&str; 2]; 1] = [["no-password", "new-user-password"]];
 
 /// Fails if the command `path` would drop an argument or a flag. `words` is its command line.
-pub(super) fn check(path: &str, matches: &ArgMatches, words: &[OsString]) -> Outcome {
+pub fn check(path: &str, matches: &ArgMatches, words: &[OsString]) -> Outcome {
     if matches.ids().any(|id| id == "arguments") {
         check_arguments(path, &matches.arguments(), words)?;
     }
@@ -53,7 +54,7 @@ pub(super) fn check(path: &str, matches: &ArgMatches, words: &[OsString]) -> Out
 }
 
 /// Fails if the command `path` would drop one of its `arguments`, which are among `words`.
-pub(super) fn check_arguments(path: &str, arguments: &[Vec<u8>], words: &[OsString]) -> Outcome {
+pub fn check_arguments(path: &str, arguments: &[Vec<u8>], words: &[OsString]) -> Outcome {
     let is_report = is_in(REPORTS, path);
     let most = match path {
         _ if is_report => 0,
@@ -98,7 +99,7 @@ fn check_output(path: &str, matches: &ArgMatches) -> Outcome {
 }
 
 /// Returns the output formats of one of our commands, or `None` if the output is that of etcdctl.
-pub(super) fn own_formats(path: &str, matches: &ArgMatches) -> Option<&'static [&'static str]> {
+pub fn own_formats(path: &str, matches: &ArgMatches) -> Option<&'static [&'static str]> {
     if is_in(OF_ETCDCTL, path) && !is_given(matches, "decode") {
         None
     } else if is_in(WITH_JSON, path) && !is_given(matches, "prometheus") {
@@ -120,69 +121,4 @@ fn is_given(matches: &ArgMatches, flag: &str) -> bool {
         && matches.value_source(flag) == Some(ValueSource::CommandLine)
         && !matches!(matches.try_get_one(flag), Ok(Some(&false)))
         && !matches!(matches.try_get_one::<String>(flag), Ok(Some(text)) if text.is_empty())
-}
-
-#[cfg(test)]
-mod tests {
-    use mainstay_cli::ctl::parse::{parse, path_of, root};
-
-    use super::*;
-
-    fn refusal(line: &str) -> Option<String> {
-        let words = Vec::from_iter(["ctl"].into_iter().chain(line.split(' ')).map(OsString::from));
-        let matches = parse(&words).unwrap_or_else(|stop| panic!("{line}: {}", stop.text));
-        let (path, deepest) = path_of(&matches);
-        check(&path, deepest, &words).err().map(|failure| failure.text)
-    }
-
-    #[test]
-    fn input_that_would_be_dropped_is_named() {
-        for (line, named) in [
-            ("put greeting hello world", "\"world\""),
-            ("put flag is true", "\"true\""),
-            ("get a b c", "\"c\""),
-            ("defrag m2", "\"m2\""),
-            ("endpoint health https://m2:2379", "--endpoints"),
-            ("role grant-permission r read a b c", "\"c\""),
-            ("role grant-permission r read  end --prefix", "\"end\""),
-            ("history k --backup b --allow-stale", "--archive"),
-            ("switch --etcd-version=3.6", "--back"),
-            ("user add u --no-password --new-user-password=p", "either"),
-            ("rewind --at 5 -w json", "only the output format simple"),
-            ("-w json setup", "only the output format simple"),
-            ("archive status --prometheus -w json", "only the output format simple"),
-            ("get k --decode -w table", "simple and json"),
-            ("du --hex", "hex"),
-        ] {
-            let text = refusal(line).unwrap_or_default();
-            assert!(text.contains(named), "{line}: {text}");
-        }
-    }
-
-    #[test]
-    fn what_works_with_etcdctl_or_has_an_effect_passes() {
-        for line in [
-            "put k v --prev-kv true",
-            "put k v ",
-            "defrag --cluster true -w json",
-            "member list all -w table --hex",
-            "lock name command with arguments",
-            "role grant-permission r read a b",
-            "get k --decode=false -w table",
-            "history k --archive a --allow-stale -w json",
-            "switch --back --etcd-version=3.6",
-            "rewind --at 5 -w simple --hex=false",
-        ] {
-            assert_eq!(refusal(line), None, "{line}");
-        }
-    }
-
-    #[test]
-    fn the_lists_name_only_commands_that_exist() {
-        let root = root();
-        for path in [OF_ETCDCTL, WITH_JSON, REPORTS].iter().flat_map(|list| list.split(',')) {
-            let found = path.split(' ').try_fold(&root, |at, name| at.find_subcommand(name));
-            assert!(found.is_some(), "{path}");
-        }
-    }
 }
