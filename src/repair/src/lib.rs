@@ -28,21 +28,13 @@
 
 pub mod addresses;
 pub mod boot;
-mod discovery;
 mod error;
 pub mod finish;
 pub mod identity;
-pub mod import;
-mod inspect;
-mod new_member;
 pub mod old_files;
-mod rebuild;
 pub mod recovery;
 pub mod remedy;
-mod steps;
-pub mod survey;
 pub mod triggers;
-mod waiting;
 
 pub use error::StartError;
 

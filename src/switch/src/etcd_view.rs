@@ -7,7 +7,7 @@ use mainstay_datadir::DataDirPaths;
 use mainstay_datadir::live_etcd::{Inspection, self};
 use mainstay_identity::Seat;
 use mainstay_member::status::StopReason;
-use mainstay_repair::import::options as import_options;
+use mainstay_repair::recovery::import::options as import_options;
 use mainstay_repair::recovery::place;
 use mainstay_runtime::{BoxFuture, Disk, Instant, Worker};
 use mainstay_server::StartError;

@@ -12,7 +12,7 @@ use mainstay_identity::Seat;
 use mainstay_identity::switch::may_follow_etcd;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
-use mainstay_repair::survey::read_etcd;
+use mainstay_repair::recovery::survey::read_etcd;
 use mainstay_runtime::LogLimit;
 use mainstay_types::Index;
 use tracing::warn;

@@ -14,7 +14,7 @@ use mainstay_datadir::{exchange, live_etcd};
 use mainstay_identity::Seat;
 use mainstay_identity::switch::{Facts, Promise, Stage, Status, Step, Trial, once_promised};
 use mainstay_member::status::StopReason;
-use mainstay_repair::import::options as import_options;
+use mainstay_repair::recovery::import::options as import_options;
 use mainstay_runtime::{BoxFuture, LogLimit};
 use mainstay_server::StartError;
 use mainstay_types::Revision;

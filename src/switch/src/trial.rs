@@ -14,7 +14,7 @@ use mainstay_identity::Seat;
 use mainstay_identity::switch::Trial;
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::fetch;
-use mainstay_repair::survey::read_etcd;
+use mainstay_repair::recovery::survey::read_etcd;
 use mainstay_runtime::{Address, timeout};
 use mainstay_server::{StartError, run_staged};
 use mainstay_types::NodeId;

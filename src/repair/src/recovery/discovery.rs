@@ -23,7 +23,7 @@ use mainstay_tls::ClientTlsOptions;
 use mainstay_types::NodeId;
 use tracing::{info, warn};
 
-use super::StartError;
+use crate::StartError;
 
 /// The pauses between the attempts of one request, as in etcd.
 const RETRIES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(256));

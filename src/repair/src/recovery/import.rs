@@ -13,8 +13,8 @@ use mainstay_runtime::{LogLimit, Runtime, Worker};
 use mainstay_store::machine::backup::{EtcdMember, Pass};
 use tracing::info;
 
-use super::StartError;
-use super::recovery::Recovery;
+use crate::StartError;
+use crate::recovery::Recovery;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 

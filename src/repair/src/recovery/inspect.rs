@@ -14,9 +14,9 @@ use mainstay_store::machine::verify::Verification;
 use mainstay_types::{FormatLevel, HistoryName};
 use tracing::{info, warn};
 
-use super::StartError;
-use super::addresses::look_up;
-use super::recovery::Recovery;
+use crate::StartError;
+use crate::addresses::look_up;
+use crate::recovery::Recovery;
 
 /// The time limit for verifying a store that may still be usable. A supervisor would repeatedly
 /// kill a start that took much longer. The scrubber verifies the rest while the member serves.

@@ -1,10 +1,10 @@
 //! Opens the data directory, and first creates or repairs it if that is necessary.
 //!
 //! The start repeats three things until the member may run:
-//! 1. It observes its directory ([`inspect`](super::inspect)) and its peers
-//!    ([`survey`](super::survey)).
+//! 1. It observes its directory ([`inspect`](crate::recovery::inspect)) and its peers
+//!    ([`survey`](crate::recovery::survey)).
 //! 2. The crate `identity` decides on a step. Nothing here makes or overrules such a decision.
-//! 3. It carries that step out ([`steps`](super::steps)), or waits ([`waiting`](super::waiting)).
+//! 3. It carries that step out ([`steps`](crate::recovery::steps)), or waits ([`waiting`](crate::recovery::waiting)).
 //!
 //! Invariants:
 //! - Nothing is moved before the cluster has confirmed the repair, and nothing is deleted without
@@ -12,6 +12,15 @@
 //! - A start that is killed at any point leaves a directory from which the next one continues.
 //! - While a member waits, it retries its own data, so a transient error, such as a volume outage
 //!   on all members, needs no operator.
+
+mod discovery;
+pub mod import;
+mod inspect;
+mod new_member;
+mod rebuild;
+mod steps;
+pub mod survey;
+mod waiting;
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -34,10 +43,10 @@ use mainstay_types::NodeId;
 use mainstay_wal::WalOptions;
 use tracing::{info, warn};
 
+use crate::recovery::inspect::Found;
+use crate::recovery::new_member::{Initial, founding, initial_members};
+use crate::recovery::survey::Peers;
 use super::StartError;
-use super::inspect::Found;
-use super::new_member::{Initial, founding, initial_members};
-use super::survey::Peers;
 
 /// The default of `--initial-cluster-token`.
 const DEFAULT_TOKEN: &str = "etcd-cluster";

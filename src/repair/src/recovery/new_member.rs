@@ -26,9 +26,9 @@ use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId};
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
-use crate::hex;
-use super::recovery::{Obstacle, Recovery};
-use super::{StartError, discovery};
+use crate::recovery::{Obstacle, Recovery};
+use crate::{StartError, hex};
+use super::discovery;
 
 /// The timeout of a `Rejoin` call. In that time, the leader calls this member back to verify its
 /// address, and commits the replacement.

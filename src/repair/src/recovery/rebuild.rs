@@ -32,7 +32,7 @@ use tonic::{Request, Status, Streaming};
 use tracing::{info, warn};
 
 use crate::hex;
-use super::recovery::{Obstacle, Recovery};
+use crate::recovery::{Obstacle, Recovery};
 
 /// How long to wait for the beginning of a copy.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);

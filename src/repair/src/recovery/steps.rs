@@ -9,9 +9,9 @@ use mainstay_member::disk_space::Shares;
 use mainstay_types::{Revision, StoreId};
 use tracing::warn;
 
-use super::StartError;
+use crate::StartError;
+use crate::recovery::{Obstacle, Recovery, Round};
 use super::inspect::Found;
-use super::recovery::{Obstacle, Recovery, Round};
 use super::survey::{DEFAULT_URL, Silent};
 
 impl Recovery<'_> {

@@ -14,7 +14,7 @@ use mainstay_store::cluster::Member;
 use mainstay_types::ClusterId;
 use tonic::Code;
 
-use super::recovery::Recovery;
+use crate::recovery::Recovery;
 
 /// The default of `--initial-advertise-peer-urls`.
 pub(crate) const DEFAULT_URL: &str = "http://localhost:2380";

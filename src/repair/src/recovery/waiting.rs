@@ -8,10 +8,10 @@ use mainstay_identity::{Intent, Peer, Step, Wait};
 use mainstay_member::status::StopReason;
 use mainstay_types::text::quoted;
 
-use super::StartError;
+use crate::StartError;
+use crate::recovery::{Recovery, Round, place};
+use crate::remedy::remedy;
 use super::inspect::Found;
-use super::recovery::{Recovery, Round, place};
-use super::remedy::remedy;
 use super::steps::repair_of;
 
 /// The pause between two decisions of a member that waits.
