@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, Range, RequestId};
-use mainstay_datadir::{DataDirPaths, NewMember, records, self as datadir};
+use mainstay_datadir::{self as datadir, DataDirPaths, NewMember, records};
 use mainstay_raft::{Entry, HardState, Payload};
 use mainstay_runtime::Lock;
 use mainstay_storage::{Storage, StorageOptions};
 use mainstay_store::cluster::{Change, Member as ClusterMember};
-use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries, self};
+use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
 use mainstay_types::{ClusterId, Index, LeaseId, LogPosition, NodeId, Term};
-use mainstay_wal::{Mark, Wal, WalBatch, WalOptions, WalRecord, self as wal};
+use mainstay_wal::{self as wal, Mark, Wal, WalBatch, WalOptions, WalRecord};
 
 use crate::runtime::disk::{HostDisk, SimDisk};
 

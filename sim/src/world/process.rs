@@ -12,14 +12,17 @@ use mainstay_runtime::{Executor, Runtime};
 use mainstay_server::StartError;
 use tokio::sync::oneshot;
 
+use super::endpoint::{CLIENT_PORT, PROBE_PORT};
+use super::{
+    COMPARING, COMPARING_SEED, End, InProcess, Phase, Slot, State, World, open_stores, scheme,
+    token,
+};
 use crate::etcd::child::{Child, SimLauncher};
 use crate::runtime::disk::Persistence;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::runtime::{SimRuntime, cpu};
-use super::endpoint::{CLIENT_PORT, PROBE_PORT};
-use super::{COMPARING, COMPARING_SEED, End, InProcess, Phase, Slot, State, World, open_stores, scheme, token};
 
 /// How much simulated time a dead process's LMDB environment may take to close.
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);

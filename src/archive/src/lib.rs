@@ -18,6 +18,11 @@
 //! - [`Bucket`] is the object store. `mainstayctl` has the real ones, and the simulator has one
 //!   that fails.
 //!
+//! The archiver keeps no local state. Each segment carries the evidence that a reader needs: the
+//! cluster's last HashKV, a digest of the events, the spans of the clock, and the state of bases
+//! and verifications. `health.rs` turns that into one verdict for `archive status`, `doctor` and
+//! the metrics.
+//!
 //! # Invariants
 //! - An object never changes. An archiver creates a segment only if its number is free, so the
 //!   bucket decides who writes.

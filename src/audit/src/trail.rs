@@ -6,7 +6,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
-use mainstay_command::{AlarmAction, AuthOp, KeyRange, Later, LaterOf, Op, OpOutcome, Outcome, RangeEnd, Rejection, Txn, TxnOp, TxnOutcome};
+use mainstay_command::{
+    AlarmAction, AuthOp, KeyRange, Later, LaterOf, Op, OpOutcome, Outcome, RangeEnd, Rejection,
+    Txn, TxnOp, TxnOutcome,
+};
 use mainstay_errors::ServeError;
 use mainstay_store::machine::RELEASED_KEYS_MAX;
 use mainstay_types::Revision;

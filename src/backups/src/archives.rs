@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_archive::{Archive, Depth, Error, Keys, Report, RestorePoint, Scratch, Spool, State, millis};
+use mainstay_archive::{
+    Archive, Depth, Error, Keys, Report, RestorePoint, Scratch, Spool, State, millis,
+};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use mainstay_shell::Shell;
@@ -98,12 +100,7 @@ pub fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
 
 /// Builds the report of `archive status`: examines an archive, and compares it with the cluster if
 /// the cluster is reachable.
-pub async fn examine(
-    shell: &Shell,
-    url: &str,
-    depth: Depth,
-    lag_max: Duration,
-) -> Outcome<Report> {
+pub async fn examine(shell: &Shell, url: &str, depth: Depth, lag_max: Duration) -> Outcome<Report> {
     let archive = open(shell, url, std::io::stderr().is_terminal()).await?;
     // Building the report can take a while, so judge the archive's lag by the time at the start.
     let mut report =

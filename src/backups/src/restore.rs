@@ -113,11 +113,7 @@ pub struct Restore {
 
 impl Restore {
     /// Validates the flags of [`with_flags`] and the target directories, without writing anything.
-    pub fn plan(
-        runtime: &Runtime,
-        matches: &ArgMatches,
-        overrides: &Overrides,
-    ) -> Outcome<Self> {
+    pub fn plan(runtime: &Runtime, matches: &ArgMatches, overrides: &Overrides) -> Outcome<Self> {
         let is_configured = matches.contains_id("config-file");
         let chooses_bump = is_configured && !is_given(matches, "bump-revision");
         let flag_bump = u64::try_from(matches.number("bump-revision"))

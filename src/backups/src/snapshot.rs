@@ -36,11 +36,7 @@ fn interrupted(text: impl std::fmt::Display) -> Failure {
     Failure::new(exit::INTERRUPTED, text.to_string())
 }
 
-pub async fn run_save(
-    shell: &Shell,
-    matches: &ArgMatches,
-    limit: Option<Duration>,
-) -> Outcome {
+pub async fn run_save(shell: &Shell, matches: &ArgMatches, limit: Option<Duration>) -> Outcome {
     use std::os::unix::ffi::OsStringExt;
     let args = matches.arguments();
     let [path] = args.as_slice() else {

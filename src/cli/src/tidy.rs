@@ -11,8 +11,18 @@ const LAYERS: &[(&str, &str)] = &[
     ("cli", "manuals ctl"),
     ("deploy", "reconcile setup"),
     ("doctor", "doctor top consistency probe supervisor"),
-    ("member", "maintenance frontend driver transport common"),
+    (
+        "member",
+        "maintenance frontend driver outbox status agreement apply_metrics authentication \
+         disk_space request_ids worker_pool fair_queue",
+    ),
     ("net", "listener grpc channel silence http1_client options caller connections http2"),
+    (
+        "peer",
+        "routes service forward identity rejoin receive_snapshot state_copy inbox transport \
+         speaker queue protocol",
+    ),
+    ("repair", "boot recovery finish identity triggers old_files remedy addresses error"),
     ("store", "codec machine auth cluster lease mvcc"),
 ];
 

@@ -16,7 +16,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
 use mainstay_client::Client;
-use mainstay_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
+use mainstay_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
 use mainstay_runtime::{Executor, Instant};
 use mainstay_shell::cli::{Args, command, group, switch, text};
 use mainstay_shell::failure::{Failure, Outcome, exit};

@@ -19,14 +19,14 @@ use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, Target
 use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use mainstay_runtime::timeout;
-use mainstay_shell::cli::{Args, arguments, command, self};
+use mainstay_shell::cli::{self, Args, arguments, command};
 use mainstay_shell::failure::{Failure, Outcome, exit};
 use mainstay_shell::text::quote;
 use mainstay_shell::words::{decimal, lossy};
 use mainstay_shell::{Shell, print, unused};
 
-use crate::lines::{quoted, trimmed, words};
 use super::kv;
+use crate::lines::{quoted, trimmed, words};
 
 /// How long the command waits for the end of its input after the transaction. A program may keep
 /// the pipe open until it has the result.

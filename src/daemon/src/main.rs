@@ -24,7 +24,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use mainstay_audit::Audit;
-use mainstay_config::{ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput, self as config};
+use mainstay_config::{self as config, ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput};
 use mainstay_datadir::DataDirPaths;
 use mainstay_datadir::owner::KeepOwner;
 use mainstay_gateway as gateway;

@@ -1,6 +1,7 @@
 //! Notifies the service manager: `READY=1` when clients are served, as etcd does for units with
 //! `Type=notify`, and `STOPPING=1` after a signal, so that the manager knows that a slow transfer
-//! of leadership is not a hang. The crate sd-notify cannot reach an abstract socket, which etcd can.
+//! of leadership is not a hang. The crate sd-notify cannot reach an abstract socket, which etcd
+//! can.
 //!
 //! `NOTIFY_SOCKET` contains the datagram socket of the manager. This is a path, or a name in the
 //! abstract name space with `@` instead of the zero byte. Without the variable, there is no manager

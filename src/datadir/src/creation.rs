@@ -7,14 +7,17 @@ use mainstay_raft::HardState;
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_store::machine::{Machine, MachineOptions};
-use mainstay_wal::{Wal, WalOptions, self as wal};
+use mainstay_wal::{self as wal, Wal, WalOptions};
 
-use crate::records;
 use super::error::BootError;
 use super::format::{OLD_FOLDERS, check_format};
-use super::identity::{DirectoryId, self};
-use super::layout::{RECORDS, self};
-use super::{DataDirPaths, LOG_MARK, Mark, NO_MARK, NewMember, RESTORED_MARK, RESTORE_MARK, exists, findings, io, read_mark};
+use super::identity::{self, DirectoryId};
+use super::layout::{self, RECORDS};
+use super::{
+    DataDirPaths, LOG_MARK, Mark, NO_MARK, NewMember, RESTORE_MARK, RESTORED_MARK, exists,
+    findings, io, read_mark,
+};
+use crate::records;
 
 /// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime. The
 /// first result of `random` becomes the store id.

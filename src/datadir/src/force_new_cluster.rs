@@ -19,13 +19,13 @@ use mainstay_storage::StorageError;
 use mainstay_store::cluster::{Change, Member, Membership};
 use mainstay_store::machine::{ApplyError, Machine, conf_change, terms};
 use mainstay_types::{NodeId, Revision, StoreId};
-use mainstay_wal::{Wal, WalBatch, WalOptions, self as wal};
+use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::warn;
 
-use crate::records;
-use super::identity::{DirectoryId, self};
-use super::quarantine::{Tag, self};
+use super::identity::{self, DirectoryId};
+use super::quarantine::{self, Tag};
 use super::{BootError, Booted, DataDirPaths, LOG_MARK, io, report};
+use crate::records;
 
 /// How many terms [`lead`] skips. Members that it has left behind may elect leaders of their own,
 /// and without a format level, only different terms reveal that fork.

@@ -13,10 +13,16 @@
 //! - [`force_new_cluster`] makes a member the only one of its cluster.
 //! - [`report`] says what a directory holds, even if it is damaged.
 //!
+//! All files of a member are in etcd's folders `member/wal` and `member/snap`. Scripts exchange
+//! them separately, so each start checks that the log, the store and `snap/db` belong together. A
+//! directory that is too old would look blank, so everything that opens or overwrites one first
+//! calls [`check_format`]. A restore notes what the replaced data had revoked beyond the backup
+//! ([`lost_revocations`]), for `doctor`.
+//!
 //! # Start
 //!
 //! `mainstay_identity::decide` chooses between a restart, a bootstrap, a join and a repair. This
-//! module reads and writes the files.
+//! crate reads and writes the files.
 //!
 //! On a fresh disk, the store id is written first, then the store, then the log. The log comes last
 //! because a member exists as soon as its log exists. After a crash before that, the disk still
@@ -91,11 +97,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_identity::Seat;
-use mainstay_raft::{Restored, self as raft};
+use mainstay_raft::{self as raft, Restored};
 use mainstay_runtime::{Disk, Lock};
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
-use mainstay_wal::{Wal, WalBatch, WalOptions, self as wal};
+use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::{info, warn};
 
 pub(crate) use self::creation::sync_above;

@@ -15,8 +15,8 @@ use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_wal as wal;
 
-use crate::records;
 use super::{BootError, DataDirPaths, exchange, io};
+use crate::records;
 
 /// The file in `snap`. It has a JSON object with the name of each certificate by its id.
 ///

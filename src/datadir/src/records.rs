@@ -2,7 +2,7 @@
 
 use mainstay_raft::{Entry, HardState};
 use mainstay_store::codec::messages;
-use mainstay_wal::{WalRecord, self as wal};
+use mainstay_wal::{self as wal, WalRecord};
 
 pub fn record(entry: &Entry) -> WalRecord {
     let (kind, data) = messages::encode_payload(&entry.payload);

@@ -13,14 +13,14 @@ use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_types::LogPosition;
-use mainstay_wal::{WalRecord, self as wal};
+use mainstay_wal::{self as wal, WalRecord};
 use tracing::info;
 
-use crate::records;
 use super::force_new_cluster::flush;
 use super::rebuild::LogOutline;
 use super::salvage::{DATA_FILE, has_store};
 use super::{BootError, DataDirPaths, io};
+use crate::records;
 
 /// The memory for the entries that are applied between two commits of the store.
 const PAGE_BYTES: usize = 8 << 20;

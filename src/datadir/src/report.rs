@@ -8,10 +8,10 @@ use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_store::cluster::{Member, Membership};
 use mainstay_store::machine::{Machine, MachineOptions, Reader, terms};
 use mainstay_types::{ClusterId, LogPosition, NodeId, StoreId, Term};
-use mainstay_wal::{Recovered, Wal, WalOptions, self as wal};
+use mainstay_wal::{self as wal, Recovered, Wal, WalOptions};
 
-use crate::records;
 use super::{BootError, Booted, DataDirPaths, io};
+use crate::records;
 
 /// Returns the member list.
 pub fn seats(members: &Membership) -> Vec<Seat> {

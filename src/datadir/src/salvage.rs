@@ -21,11 +21,11 @@ use mainstay_store::machine::backup::{Backup, BackupError, Piece};
 use mainstay_store::machine::{Machine, MachineError, MachineOptions};
 use mainstay_store::mvcc::StoreError;
 use mainstay_types::Index;
-use mainstay_wal::{WalError, self as wal};
+use mainstay_wal::{self as wal, WalError};
 
-use crate::records;
 use super::quarantine::{QUARANTINE, Tag};
 use super::{BootError, DataDirPaths, check_format, has_member_files, io};
+use crate::records;
 
 pub(super) const DATA_FILE: &str = "data.mdb";
 

@@ -124,7 +124,10 @@ const LEARNER_NOT_READY: &str =
 
 /// Makes the status of a rejection by the state machine.
 pub fn rejected(rejection: &Rejection) -> Status {
-    use Code::{DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied, ResourceExhausted, Unavailable, Unknown};
+    use Code::{
+        DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied,
+        ResourceExhausted, Unavailable, Unknown,
+    };
     let (code, text) = match rejection {
         Rejection::Compacted(_) => (OutOfRange, COMPACTED),
         Rejection::FutureRevision => {

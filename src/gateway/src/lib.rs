@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ColorChoice, Command};
-use mainstay_arguments::{Args, duration, list, self as cli, switch, text};
+use mainstay_arguments::{self as cli, Args, duration, list, switch, text};
 use mainstay_client::{Endpoint, servers};
 use mainstay_net::{Change, Channel, ChannelOptions};
 use mainstay_runtime::{Address, BoxFuture, Listener, Runtime, Service};

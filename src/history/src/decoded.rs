@@ -2,7 +2,10 @@
 //! as objects.
 
 use clap::{ArgMatches, Command};
-use mainstay_kubernetes::{Author, Content, FieldChange, Object, ObjectKey, Title, TooLarge, author, decode, field_changes, is_probable, yaml};
+use mainstay_kubernetes::{
+    Author, Content, FieldChange, Object, ObjectKey, Title, TooLarge, author, decode,
+    field_changes, is_probable, yaml,
+};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_shell::Shell;
 use mainstay_shell::cli::{Args, switch};

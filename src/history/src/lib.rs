@@ -1,5 +1,13 @@
 //! `history`, `diff`, `get --at`, `du`, `undelete`, `rewind` and `unprotect-volumes`: find out what
 //! has happened to keys, and put them back.
+//!
+//! These commands are clients. Each reads a `Source`: the server, backups, an archive or an undo
+//! file. `state.rs` compares two states through an external sort of digests, so only the keys that
+//! differ stay in memory. `diff` prints that comparison.
+//!
+//! `rewind` and `undelete` each make a draft for one engine (`restore`). It applies the rules of
+//! `mainstay-kubernetes`, saves both versions of each key (`undo.rs`), protects the volumes, and
+//! then writes each key only if it still has the saved revision.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -6,6 +6,10 @@
 //!
 //! [`restore`] plans how old versions come back, and [`volumes`] protects the data meanwhile. This
 //! crate does no I/O of its own.
+//!
+//! The server treats all values as bytes, so only `mainstayctl` uses this crate. It decodes with a
+//! generated table of field numbers. Old versions are written back unchanged, and only the reclaim
+//! policy of volumes is ever edited (`edit.rs`).
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
@@ -26,7 +30,7 @@ use std::fmt;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cbor4ii::core::Value as Cbor;
-use cbor4ii::core::dec::{Decode as _, self};
+use cbor4ii::core::dec::{self, Decode as _};
 use cbor4ii::core::utils::SliceReader;
 use mainstay_stats::units::size;
 use serde_json::Value;

@@ -251,7 +251,8 @@ fn value(kind: &str, wire: Wire<'_>, level: Level<'_>) -> Result<Value, String> 
 
 /// Formats a time as Kubernetes does in JSON.
 fn timestamp(seconds: i64, nanoseconds: u32, shows_micros: bool) -> Option<String> {
-    let time = UtcDateTime::from_unix_timestamp(seconds).ok()?.replace_nanosecond(nanoseconds).ok()?;
+    let time =
+        UtcDateTime::from_unix_timestamp(seconds).ok()?.replace_nanosecond(nanoseconds).ok()?;
     let (hour, minute, second, micros) = time.as_hms_micro();
     let fraction = if shows_micros { format!(".{micros:06}") } else { String::new() };
     Some(format!("{}T{hour:02}:{minute:02}:{second:02}{fraction}Z", time.date()))

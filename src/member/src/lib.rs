@@ -1,16 +1,40 @@
 //! A running member: the part that waits, does I/O and can fail.
 //!
 //! Raft and the state machine are functions of their inputs. This crate provides the inputs and
-//! carries out their requests. `mainstay-api` serves clients on top of it, and `mainstay-server`
-//! starts both. Each module imports only from those after it:
+//! carries out their requests. `mainstay-api` serves clients on top of it, `mainstay-peer`
+//! connects it to its peers, and `mainstay-server` starts them. Each module imports only from those
+//! after it:
 //!
 //! | module | owns |
 //! |---|---|
 //! | [`maintenance`] | periodic tasks |
 //! | [`frontend`] | the interfaces through which services and periodic tasks use the member |
 //! | [`driver`] | the main loop |
-//! | [`transport`] | messages between members |
-//! | [`common`] | the types that the driver and the frontend share |
+//! | [`outbox`] | what the driver needs of the connections to peers |
+//! | [`status`], [`agreement`], [`authentication`], [`disk_space`] | state that the driver and the frontend share |
+//!
+//! # Leases
+//!
+//! Only the leader runs a lease clock. It proposes expiries, which take effect only in its own term
+//! and for exactly the grant that it saw. A renewal is not replicated and counts when it arrives,
+//! whatever waits to be applied. Its response leaves when a quorum has confirmed the leader
+//! (`driver/requests/leases.rs`). The leader logs the *lease time* regularly, so a new leader never
+//! shortens a lease. Other members forward renewals in batches, which confirm the leader as a
+//! read's request does.
+//!
+//! # Slow and special members
+//!
+//! - A peer that needs more entries than the memory has gets them from the leader's WAL
+//!   (`driver/consensus/retention.rs`). Snapshots end before they fill their sender's store
+//!   (`driver/snapshots/compaction_pause.rs`).
+//! - A leader that applies nothing gives way (`driver/applying/stalls.rs`).
+//! - Defragmentation makes a compact copy that follows all writes, and one rename switches to it.
+//! - A read replica is a learner that admits all requests. It has no code of its own.
+//! - An arbiter is an ordinary voter with one more task, which passes its leadership on
+//!   (`maintenance/arbiter.rs`). Its handshake says what it is, so that its peers hide its client
+//!   URLs.
+//! - Members ask each other for the settings that must be equal (`maintenance/settings.rs`), and
+//!   only report differences. Flags stay the only source of settings.
 //!
 //! # Threads
 //!

@@ -4,7 +4,6 @@ use mainstay_raft::{Node, Role};
 use mainstay_runtime::Instant;
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 
-
 /// A member's state in some turn of the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {

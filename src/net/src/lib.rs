@@ -1,6 +1,7 @@
-//! Network connections: an accept loop, buffered sockets, TLS, HTTP/1 and HTTP/2 on one port, and
-//! the client side of HTTP/2. Everything runs on a [`Runtime`](mainstay_runtime::Runtime). So the
-//! simulation transports the same bytes as production.
+//! Network connections: an accept loop, buffered sockets, handshakes, HTTP/1 and HTTP/2 on one
+//! port, and the client side of HTTP/2. Everything runs on a
+//! [`Runtime`](mainstay_runtime::Runtime). So the simulation transports the same bytes as
+//! production.
 //!
 //! - [`serve()`] serves the connections of a listener with a service until it is stopped
 //!   ([`Serving`]). [`serve_on()`] does the same on several [`Threads`].
@@ -13,6 +14,15 @@
 //!   [`grpc::zero_copy`] has streams that share large parts.
 //!
 //! This crate does not know what requests mean or where messages have to go.
+//!
+//! Clients rely on what etcd tolerates and on how it frames its responses. Our libraries are
+//! stricter than Go's, so we hide from them what etcd never looks at: `http2/normaliser.rs`
+//! rewrites a client's frames before h2 reads them. A message of a JSON stream is one HTTP chunk,
+//! whose text is produced while it is sent (`listener/chunks.rs`). What is still rejected is logged
+//! and counted (`listener/rejections.rs`). `jepsen/e2e/wire` compares the form with etcd's.
+//!
+//! Each client connection stays on one serving thread. Connections that use much CPU time enter
+//! that thread's run queue one at a time, so light ones overtake them (`listener/turns.rs`).
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]

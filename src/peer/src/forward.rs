@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use futures_util::stream::{StreamExt, TryStreamExt, self};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use mainstay_errors::ServeError;
 use mainstay_errors::status::read_back;
 use mainstay_identity::Report;
@@ -22,7 +22,7 @@ use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Code, Response, Status};
 
-use crate::transport::{Client, Transport, self as grpc, survey};
+use crate::transport::{self as grpc, Client, Transport, survey};
 
 /// The limit on concurrent `PushProgress` calls to one peer. Further pushes are skipped.
 const PUSHES_MAX: usize = 16;
@@ -211,7 +211,8 @@ impl PeerCalls for Forward {
     fn report_at(&self, urls: Vec<String>) -> BoxFuture<'_, Option<Report>> {
         let transport = &self.transport;
         Box::pin(async move {
-            let responses = survey(transport.runtime(), transport.repairs(), transport.tls(), urls, &[]);
+            let responses =
+                survey(transport.runtime(), transport.repairs(), transport.tls(), urls, &[]);
             responses.filter_map(|(_, report)| ready(report.ok())).next().await
         })
     }

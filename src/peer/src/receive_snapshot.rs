@@ -1,4 +1,4 @@
-//! Receives the snapshots of a leader. `member/src/transport/snapshot.rs` is the other side.
+//! Receives the snapshots of a leader. `transport/send_snapshot.rs` is the other side.
 //!
 //! A transfer has a task of its own, so it outlives its connection. The sender's next call is
 //! another *attempt* of the same transfer. It replaces the earlier one, which may not know yet that

@@ -81,7 +81,11 @@ pub(super) async fn replace(
 
 /// Finds out who listens at the applicant's peer URLs. The applicant is still starting, so it
 /// rejects the call, with its new store id in a header.
-async fn call_back(local: &LocalMember, tls: Option<&Arc<ClientTls>>, request: &RejoinRequest) -> Address {
+async fn call_back(
+    local: &LocalMember,
+    tls: Option<&Arc<ClientTls>>,
+    request: &RejoinRequest,
+) -> Address {
     for url in &request.peer_urls {
         match describe(local.runtime(), url, tls).await {
             Ok(_) => return Address::RunningMember,

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::stream::{StreamExt, self};
+use futures_util::stream::{self, StreamExt};
 use mainstay_config::ETCD_VERSION;
 use mainstay_datadir::report::seats;
 use mainstay_errors::{ServeError, status};
@@ -28,11 +28,11 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::{rejoin, state_copy};
 use crate::receive_snapshot::{Arrivals, Target};
 use crate::speaker::Speaker;
 use crate::transport::{Back, Transport, serve_exchange};
 use crate::{CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in};
-use super::{rejoin, state_copy};
 
 /// How many renewals of one `RenewLeases` call run concurrently.
 const RENEWALS_MAX: usize = 1024;
@@ -121,8 +121,11 @@ impl Peer for PeerApi {
         }
         let id = number(TRANSFER_HEADER);
         let id = id.ok_or_else(|| Status::invalid_argument("the transfer has no id"))?;
-        let reports =
-            ReceiverStream::new(self.arrivals.receive(id, Speaker::of(&request), request.into_inner()));
+        let reports = ReceiverStream::new(self.arrivals.receive(
+            id,
+            Speaker::of(&request),
+            request.into_inner(),
+        ));
         let mut response = Response::<Self::TransferSnapshotStream>::new(Box::pin(reports));
         // Tell the sender that this transfer can resume after a restart. That is only the case
         // during a repair.
@@ -220,7 +223,8 @@ impl Peer for PeerApi {
         let transfer_id = number(TRANSFER_HEADER);
         let parts_received = number(PARTS_HEADER);
         let respond = |id: u64, parts| {
-            let mut response = Response::<Self::CopyStateStream>::new(Box::pin(ReceiverStream::new(parts)));
+            let mut response =
+                Response::<Self::CopyStateStream>::new(Box::pin(ReceiverStream::new(parts)));
             response.metadata_mut().insert(TRANSFER_HEADER, id.into());
             response
         };

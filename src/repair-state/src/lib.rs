@@ -20,7 +20,7 @@ use std::{fmt, io};
 
 use mainstay_datadir::DataDirPaths;
 use mainstay_datadir::findings::{Finding, Record, Repair};
-use mainstay_datadir::quarantine::{Folder, self};
+use mainstay_datadir::quarantine::{self, Folder};
 use mainstay_identity::{Conflict, Instruction, Orders, Permit, Report, Scope, Wait, obey};
 use mainstay_runtime::{Executor, Instant, LogLimit, Runtime};
 use mainstay_storage::Storage;

@@ -11,9 +11,9 @@ use mainstay_storage::Storage;
 use mainstay_store::cluster::Membership;
 use tracing::{info, warn};
 
-use crate::hex;
 use super::StartError;
 use super::recovery::{Opened, Recovery};
+use crate::hex;
 
 /// Opens the data directory, creating or repairing it if necessary, and applies
 /// `--force-new-cluster`. Fails if the member's own data says that it was removed.

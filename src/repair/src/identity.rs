@@ -106,7 +106,8 @@ async fn reports_unless_ordered(
     tls: Option<&Arc<ClientTls>>,
     urls: BTreeSet<String>,
 ) -> Vec<Report> {
-    let reports = survey(runtime, repairs, tls, urls, &[]).filter_map(|(_, report)| ready(report.ok()));
+    let reports =
+        survey(runtime, repairs, tls, urls, &[]).filter_map(|(_, report)| ready(report.ok()));
     tokio::select! {
         biased;
         () = repairs.ordered() => Vec::new(),

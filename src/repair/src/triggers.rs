@@ -106,7 +106,8 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
     let applied = local.status().applied.index.0;
     let staying_voters = staying.iter().filter_map(|it| members.member(NodeId(it.member_id)));
     local.runtime().sleep(INTERVAL).await;
-    let later_responses = join_all(staying_voters.map(|member| local.cluster().describe(member))).await;
+    let later_responses =
+        join_all(staying_voters.map(|member| local.cluster().describe(member))).await;
     let mut keeping_up = Vec::new();
     for peer in later_responses.iter().flatten() {
         let has_leader = peer.leader_id != 0;

@@ -717,7 +717,6 @@ pub fn yield_now() -> impl Future<Output = ()> {
     })
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -84,7 +84,8 @@ fn limit_under(
     let top = &mount.mount_point;
     // A container may mount only a subtree of the hierarchy, so make the cgroup's path relative to
     // the root of the mount.
-    let own = top.join(Path::new(&group.pathname).strip_prefix(&mount.root).unwrap_or(Path::new("")));
+    let own =
+        top.join(Path::new(&group.pathname).strip_prefix(&mount.root).unwrap_or(Path::new("")));
     let dirs = own.ancestors().take_while(|dir| dir.starts_with(top));
     let files = dirs.flat_map(|dir| files.iter().map(move |name| dir.join(name)));
     files.filter_map(|path| file(&path)?.trim().parse().ok()).min()

@@ -24,8 +24,10 @@ static BOOTED: LazyLock<Duration> =
 pub(super) fn read(lost_lines: u64) -> Option<Process> {
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
     let stat = Stat::from_file("/proc/self/stat").ok()?;
-    let Octets { received_bytes, sent_bytes } =
-        fs::read_to_string("/proc/self/net/netstat").ok().and_then(|it| octets(&it)).unwrap_or_default();
+    let Octets { received_bytes, sent_bytes } = fs::read_to_string("/proc/self/net/netstat")
+        .ok()
+        .and_then(|it| octets(&it))
+        .unwrap_or_default();
     // Subtract one for the descriptor that `read_dir` itself has open.
     let descriptors = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count).saturating_sub(1);
     Some(Process {
@@ -110,7 +112,8 @@ pub(super) fn avoid_huge_pages() {
 pub(super) fn lock_memory() {
     use rustix::mm::{MlockAllFlags, mlockall};
     use rustix::thread::{CapabilitySet, capabilities};
-    let may_lock = || capabilities(None).is_ok_and(|it| it.effective.contains(CapabilitySet::IPC_LOCK));
+    let may_lock =
+        || capabilities(None).is_ok_and(|it| it.effective.contains(CapabilitySet::IPC_LOCK));
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     let locked = if !super::optional::Call::Mlockall.is_allowed() {
         Err("a filter of system calls forbids mlockall".to_owned())

@@ -39,6 +39,5 @@ mod start;
 
 pub use start::{
     Certificates, Checked, Companion, Pages, Server, StartError, check_config,
-    files_that_etcd_reads_differently, run_staged, side_ports,
-    start, start_with, token_kind,
+    files_that_etcd_reads_differently, run_staged, side_ports, start, start_with, token_kind,
 };

@@ -1,5 +1,5 @@
-//! Reads passwords and answers from standard input, which is usually a terminal. The crate rpassword
-//! drops tabs and other control characters, which etcdctl keeps in a password.
+//! Reads passwords and answers from standard input, which is usually a terminal. The crate
+//! rpassword drops tabs and other control characters, which etcdctl keeps in a password.
 
 use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
 

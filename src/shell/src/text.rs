@@ -1,7 +1,9 @@
 //! Text formats that scripts depend on: Go's quotes, hex, sizes and tables.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use comfy_table::{Cell, CellAlignment, ContentArrangement, ContentLineStyle, LineStyle, Table, TableStyle};
+use comfy_table::{
+    Cell, CellAlignment, ContentArrangement, ContentLineStyle, LineStyle, Table, TableStyle,
+};
 use mainstay_config::goflag;
 pub use mainstay_stats::units::size;
 use mainstay_types::text::printable;

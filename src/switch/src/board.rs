@@ -11,7 +11,9 @@ use mainstay_api::http::origins::Origins;
 use mainstay_config::{Config, Url};
 use mainstay_datadir::{BootError, DataDirPaths, exchange};
 use mainstay_identity::Seat;
-use mainstay_identity::switch::{Attempt, Ballot, CHECK_PATH, Facts, Objection, Poll, STATUS_PATH, Status, Trial};
+use mainstay_identity::switch::{
+    Attempt, Ballot, CHECK_PATH, Facts, Objection, Poll, STATUS_PATH, Status, Trial,
+};
 use mainstay_net::fetch;
 use mainstay_peer::transport::target;
 use mainstay_runtime::{Address, BoxFuture, Executor, Instant, LogLimit, Runtime, timeout};
@@ -22,7 +24,7 @@ use mainstay_types::Index;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tracing::warn;
 
-use super::orders::{Orders, self};
+use super::orders::{self, Orders};
 use super::{PATIENCE, PEER_TIMEOUT, REPEAT, locked};
 
 /// What the board needs to know about the program that serves: etcd or Mainstay.

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mainstay_datadir::DataDirPaths;
-use mainstay_datadir::live_etcd::{Inspection, self};
+use mainstay_datadir::live_etcd::{self, Inspection};
 use mainstay_identity::Seat;
 use mainstay_member::status::StopReason;
 use mainstay_repair::recovery::import::options as import_options;

@@ -9,6 +9,19 @@
 //!
 //! In each phase, the [`Board`] shows the member's status to the others and fetches theirs, and
 //! [`orders`] takes the command's requests.
+//!
+//! The parent reads etcd's live database, and keeps a conversion of its rows up to date.
+//! `mainstayctl switch` shows root's credentials to each member, and raises an alarm in etcd. The
+//! members then kill their children, and start Mainstay without clients on a staged directory. A
+//! majority commits or falls back, and each process restarts. If no etcd is installed, a single or
+//! restored member is imported at its start instead, by `mainstay-repair`.
+//!
+//! The way back begins with a *fence*: a replicated row that stops all access to keys and leases.
+//! Each member writes etcd's directory from its own state. In both directions, the new files are
+//! staged, and one rename commits their exchange. `mainstay-datadir` does the work on these files.
+//!
+//! The daemon calls [`start`] only if [`is_needed`]. Any other member goes straight to the server,
+//! which runs [`way_back`] beside it.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]

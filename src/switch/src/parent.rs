@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_config::{ClusterState, Config, texts};
-use mainstay_datadir::import::{Import, ImportError, self};
+use mainstay_datadir::import::{self, Import, ImportError};
 use mainstay_datadir::live_etcd::{Inspection, Preparation};
 use mainstay_datadir::report::of_remains;
-use mainstay_datadir::{DataDirPaths, exchange, self as datadir};
+use mainstay_datadir::{self as datadir, DataDirPaths, exchange};
 use mainstay_identity::Seat;
-use mainstay_identity::switch::{Attempt, Ballot, Facts, INDEX_GAP, Promise, Stage, Status, Step, way_in};
+use mainstay_identity::switch::{
+    Attempt, Ballot, Facts, INDEX_GAP, Promise, Stage, Status, Step, way_in,
+};
 use mainstay_net::Serving;
 use mainstay_repair::recovery::import::options as import_options;
 use mainstay_repair::recovery::survey::read_etcd;
@@ -29,8 +31,11 @@ use tracing::{info, warn};
 
 use super::board::Survey;
 use super::etcd_view::{View, Viewer};
-use super::pending::{Pending, self};
-use super::{Board, Launcher, POLL, REPEAT, alarm, conversion, fitting_minor, locked, replace_advice, required_auth, restart};
+use super::pending::{self, Pending};
+use super::{
+    Board, Launcher, POLL, REPEAT, alarm, conversion, fitting_minor, locked, replace_advice,
+    required_auth, restart,
+};
 
 /// How often the parent looks at etcd's database. etcd commits at the same rate.
 const GLANCE: Duration = Duration::from_millis(100);

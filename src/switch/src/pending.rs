@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mainstay_datadir::import::{ImportError, self};
+use mainstay_datadir::import::{self, ImportError};
 use mainstay_datadir::{exchange, live_etcd};
 use mainstay_identity::Seat;
 use mainstay_identity::switch::{Facts, Promise, Stage, Status, Step, Trial, once_promised};

@@ -7,7 +7,9 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 /// Returns the provider of this process. That is aws-lc with random numbers from the kernel, except
 /// in the simulator, which installs a seeded one.
 pub fn current() -> Arc<CryptoProvider> {
-    CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(aws_lc_rs::default_provider()))
+    CryptoProvider::get_default()
+        .cloned()
+        .unwrap_or_else(|| Arc::new(aws_lc_rs::default_provider()))
 }
 
 /// Offers the provider to libraries that build their own TLS settings.

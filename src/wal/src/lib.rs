@@ -55,7 +55,7 @@
 //! 5. The file is shorter than its header says. It had its full length before it got its name.
 //! 6. The commit index in the hard state or the applied index of the store is higher than the last
 //!    entry. Both only refer to entries that were durable here. The member compares them after it
-//!    has opened both (`datadir/mod.rs`).
+//!    has opened both (`datadir/src/lib.rs`).
 //!
 //! If there is evidence, the log refuses to open and reports the segment and the offset. Otherwise,
 //! the batch is the last one and may not have been synced, so the log cuts it off. A block that the

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use madsim::runtime::Runtime;
 use mainstay_command::{Command, DeleteRange, KeyRange, Op, Put, RequestId};
-use mainstay_datadir::{DataDirPaths, NewMember, records, self as datadir};
+use mainstay_datadir::{self as datadir, DataDirPaths, NewMember, records};
 use mainstay_raft::{Entry, Payload};
 use mainstay_storage::{Storage, StorageOptions, WriteTxn, generations};
 use mainstay_store::cluster::{Change, Member};
-use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries, self};
+use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
 use mainstay_types::{LeaseId, NodeId, Term};
 use mainstay_wal::{HardState, Wal, WalBatch, WalOptions, WalRecord};
 
-use crate::runtime::disk::HostDisk;
-use crate::runtime::trace::Trace;
 use super::image::{DiskImage, Opened};
 use super::{check, check_image};
+use crate::runtime::disk::HostDisk;
+use crate::runtime::trace::Trace;
 
 const LOG: WalOptions = WalOptions { segment_bytes: 16_384, unsynced: false };
 

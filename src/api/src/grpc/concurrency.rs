@@ -27,7 +27,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_budget::Charge;
-use mainstay_command::{Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome, Operand, Outcome, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome};
+use mainstay_command::{
+    Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome,
+    Operand, Outcome, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
+};
 use mainstay_errors::{ServeError, status};
 use mainstay_member::frontend::{Caller, WatchError, WatchStream};
 use mainstay_member::status::NodeStatus;

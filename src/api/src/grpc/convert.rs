@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use mainstay_command::{DeleteRange, KeyValue, OpOutcome, Put, Range, RangeOutcome, Rejection, Txn, TxnOutcome};
+use mainstay_command::{
+    DeleteRange, KeyValue, OpOutcome, Put, Range, RangeOutcome, Rejection, Txn, TxnOutcome,
+};
 use mainstay_errors::status::rejected;
 use mainstay_proto::{TXN_DEPTH_MAX, etcdserverpb as pb, mvccpb};
 use tonic::Status;

@@ -7,7 +7,9 @@ use std::pin::Pin;
 use mainstay_config::PROGRAM;
 use mainstay_proto::health::health_check_response::ServingStatus;
 use mainstay_proto::health::health_server::Health;
-use mainstay_proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse};
+use mainstay_proto::health::{
+    HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
+};
 use mainstay_runtime::Executor;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;

@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use mainstay_budget::Charge;
-use mainstay_command::{KeyValue, LaterOf, LongRange, Op, Outcome, Range, RangeChunk, RangeOutcome, SortOrder, SortTarget, Txn};
+use mainstay_command::{
+    KeyValue, LaterOf, LongRange, Op, Outcome, Range, RangeChunk, RangeOutcome, SortOrder,
+    SortTarget, Txn,
+};
 use mainstay_member::frontend::Caller;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::Kv;

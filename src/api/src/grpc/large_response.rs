@@ -8,7 +8,9 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstay_budget::Charge;
-use mainstay_command::{KeyValue, LaterOf, LongRange, OpOutcome, RangeChunk, Rejection, TxnOutcome};
+use mainstay_command::{
+    KeyValue, LaterOf, LongRange, OpOutcome, RangeChunk, Rejection, TxnOutcome,
+};
 use mainstay_errors::status::rejected;
 use mainstay_member::frontend::{CHUNK_BYTES, Caller, Chunked};
 use mainstay_net::grpc::encoded::Encoded;

@@ -31,10 +31,10 @@ use mainstay_metrics::{Counter, Metrics, seconds};
 use mainstay_raft::Role;
 use mainstay_types::hex;
 
-use crate::grpc::maintenance::SERVER_VERSION;
 use self::page::Page;
 use self::sending::Sending;
 use super::health::alarm_name;
+use crate::grpc::maintenance::SERVER_VERSION;
 
 pub(super) async fn metrics(State(local): State<LocalMember>) -> Response {
     // Begin before rendering, so that the in-flight gauge includes this request.

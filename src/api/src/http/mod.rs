@@ -132,7 +132,7 @@ async fn members(
         [
             (header::CONTENT_TYPE.as_str(), "application/json".to_owned()),
             ("X-Etcd-Cluster-ID", format!("{:x}", local.cluster_id().0)),
-            // Lets a new member tell this server from etcd (`start/new_member.rs`).
+            // Lets a new member tell this server from etcd (`repair/src/recovery/survey.rs`).
             ("Server", PROGRAM.to_owned()),
         ],
         format!("[{}]\n", members.join(",")),

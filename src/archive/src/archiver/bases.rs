@@ -8,17 +8,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_etcdfile::rows::{MetaBucket, self};
-use mainstay_etcdfile::{Image, self as etcdfile};
+use mainstay_etcdfile::rows::{self, MetaBucket};
+use mainstay_etcdfile::{self as etcdfile, Image};
 use mainstay_proto::etcdserverpb::StatusRequest;
 use mainstay_runtime::{Backoff, DiskFile, Instant};
 use tracing::{error, info};
 
-use crate::cluster::{CALL_LIMIT, self};
-use crate::format::{BASES, Base, PART_BYTES, WAIVERS, encode_object, self};
+use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
+use crate::cluster::{self, CALL_LIMIT};
+use crate::format::{self, BASES, Base, PART_BYTES, WAIVERS, encode_object};
 use crate::verify::accounts_hash;
 use crate::{Archive, Defect, Error, Spool, offload};
-use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
 
 /// How often the archiver checks whether a base is due, and whether the newest one exists.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,10 +8,10 @@ use std::time::Duration;
 use mainstay_runtime::Backoff;
 use tracing::{error, info};
 
-use crate::format::{Base, Checkpoint, Loss, WAIVERS};
-use crate::{Error, Verified, cluster};
 use super::bases::CHECK_INTERVAL;
 use super::{Archiver, RETRY_PAUSE, WriterEpoch};
+use crate::format::{Base, Checkpoint, Loss, WAIVERS};
+use crate::{Error, Verified, cluster};
 
 /// The time between two checkpoints (recorded HashKV results) while the cluster changes. It limits
 /// the work of a starting archiver, which fetches all events since the last checkpoint.

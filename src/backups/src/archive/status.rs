@@ -11,8 +11,8 @@ use mainstay_shell::{Shell, print};
 use mainstay_stats::units;
 use serde_json::json;
 
-use crate::archives;
 use super::{Metric, period, prometheus, url};
+use crate::archives;
 
 pub(super) fn definition() -> Command {
     command(

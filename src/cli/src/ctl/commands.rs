@@ -7,18 +7,21 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use mainstay_backups::{archive, snapshot};
 use mainstay_client::Rejection;
-use mainstay_ctl::{auth, certificate, check, cluster, concurrency, defrag, endpoint, kv, lease, mirror, recover, replace, switch, sync, txn, upgrade, watch};
+use mainstay_ctl::{
+    auth, certificate, check, cluster, concurrency, defrag, endpoint, kv, lease, mirror, recover,
+    replace, switch, sync, txn, upgrade, watch,
+};
 use mainstay_deploy::{reconcile, setup};
 use mainstay_doctor::{doctor, top};
 use mainstay_history as history;
 use mainstay_runtime::Runtime;
 use mainstay_shell::cli::path_of;
 use mainstay_shell::failure::{Failure, Outcome, exit};
-use mainstay_shell::globals::{Globals, Merged, self};
+use mainstay_shell::globals::{self, Globals, Merged};
 use mainstay_shell::{Shell, Signals, completion, print, unused};
 
-use crate::ctl::parse::root;
 use super::basic;
+use crate::ctl::parse::root;
 
 /// Returns the definitions, ordered by name.
 pub(crate) fn all() -> Vec<Command> {

@@ -64,7 +64,6 @@ mod tests {
 
     use super::*;
 
-
     fn read(line: &str) -> Result<ArgMatches, Stop> {
         parse(&line.split(' ').map(OsString::from).collect::<Vec<_>>())
     }

@@ -424,11 +424,12 @@ fn the_files_of_this_module_import_one_another_without_a_circle() {
 fn the_server_reads_the_public_fields_of_the_configuration() {
     let source = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |name: &str| std::fs::read_to_string(source.join(name)).expect("the file exists");
-    let users = ["server/src/start", "switch/src", "daemon/src", "backups/src"].map(|dir| {
+    let dirs = "server/src/start repair/src repair/src/recovery switch/src daemon/src backups/src";
+    let users = dirs.split(' ').map(|dir| {
         let files = std::fs::read_dir(source.join(dir)).expect("the folder exists").flatten();
         files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect::<String>()
     });
-    let users = users.concat();
+    let users: String = users.collect();
     let settings = read("config/src/settings.rs");
     let fields = settings.split_once("pub struct Config {").expect("it is there").1;
     let fields = fields.split_once("\n}").expect("the struct ends").0;

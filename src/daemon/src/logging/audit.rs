@@ -1,6 +1,6 @@
 //! Opens the outputs of the audit log.
 
-use std::io::{Write, self};
+use std::io::{self, Write};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 

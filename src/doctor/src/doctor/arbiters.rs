@@ -2,10 +2,10 @@
 
 use mainstay_stats::units;
 
-use crate::probe::Seen;
-use crate::supervisor::Action;
 use super::Severity::Warning;
 use super::{Check, Facts, runbook};
+use crate::probe::Seen;
+use crate::supervisor::Action;
 
 /// Leases, users and roles should take at most this part of an arbiter's memory budget.
 const TABLES_SHARE_MAX: f64 = 0.5;

@@ -20,10 +20,10 @@ use mainstay_shell::Shell;
 use mainstay_shell::silence::Silence;
 use mainstay_stats::units;
 
+use super::Severity::{self, Error, Warning};
+use super::{Check, Facts, Gap, quoted, runbook};
 use crate::probe::{Probe, Seen};
 use crate::supervisor::Action;
-use super::Severity::{Error, Warning, self};
-use super::{Check, Facts, Gap, quoted, runbook};
 
 /// Files with these extensions are ignored in the search for the newest backup. Backup jobs leave
 /// them beside their backups.

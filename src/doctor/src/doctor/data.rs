@@ -2,10 +2,10 @@
 
 use mainstay_stats::{Verdict, units};
 
-use crate::probe::{Alarm, Seen};
-use crate::supervisor::Action;
 use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, runbook};
+use crate::probe::{Alarm, Seen};
+use crate::supervisor::Action;
 
 /// Reports the members whose keys differ from the others', and those that could not be compared.
 pub(super) fn consistency(facts: &Facts, check: &mut Check) -> Result<(), Gap> {

@@ -28,11 +28,11 @@ use mainstay_stats::{Scrape, Stats, Verdict, WINDOW};
 use mainstay_tls::Validity;
 use mainstay_types::NodeId;
 
+use super::backups::Backups;
+use super::{Gap, peer_ports, quoted, revocations, variable, volumes};
 use crate::consistency::{Comparison, compare};
 use crate::probe::{Probe, Prober, Seen};
 use crate::supervisor::{Supervisor, variable_of};
-use super::backups::Backups;
-use super::{Gap, peer_ports, quoted, revocations, variable, volumes};
 
 /// The time between the two probes.
 const OBSERVATION: Duration = Duration::from_secs(2);

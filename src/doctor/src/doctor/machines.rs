@@ -6,10 +6,10 @@ use mainstay_runtime::timestamp;
 use mainstay_stats::units;
 use mainstay_tls::Validity;
 
+use super::Severity::{self, Error, Warning};
+use super::{Check, Facts, Finding, Gap, revocations, runbook};
 use crate::probe::{ClockOffset, Seen};
 use crate::supervisor::{Action, Supervisor};
-use super::Severity::{Error, Warning, self};
-use super::{Check, Facts, Finding, Gap, revocations, runbook};
 
 /// The largest difference between two clocks without a warning, in seconds. etcd's log has the same
 /// limit.

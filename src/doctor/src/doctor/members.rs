@@ -8,10 +8,10 @@ use mainstay_shell::NAME;
 use mainstay_shell::silence::Silence;
 use mainstay_stats::{Scrape, Stats, units};
 
-use crate::probe::{Probe, Seen};
-use crate::supervisor::{Action, Supervisor, as_peer_in_pod, doctor_without_service};
 use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, arbiters, peer_ports, quoted, runbook, variable};
+use crate::probe::{Probe, Seen};
+use crate::supervisor::{Action, Supervisor, as_peer_in_pod, doctor_without_service};
 
 /// A member counts as lagging if it is more than this many entries behind. Its current applied
 /// index is compared with that of the most up-to-date member at the first probe.

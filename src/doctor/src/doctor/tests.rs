@@ -9,11 +9,11 @@ use mainstay_runtime::Instant;
 use mainstay_shell::silence::Silence;
 use mainstay_stats::{Scrape, Verdict};
 
+use super::report::Status;
+use super::{Facts, Report, examine, quoted};
 use crate::consistency::Comparison;
 use crate::probe::{ClockOffset, Probe, Reading, Seen};
 use crate::supervisor::Supervisor;
-use super::report::Status;
-use super::{Facts, Report, examine, quoted};
 
 /// Returns the facts of three members after a change to each of them. Their metrics are empty.
 fn facts(change: impl Fn(usize, &mut StatusResponse, &mut Reading)) -> Facts {

@@ -9,8 +9,8 @@ use ratatui::style::Stylize;
 use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Row, Table, Widget};
 
-use crate::probe::{Alarm, Probe, Seen};
 use super::collect::View;
+use crate::probe::{Alarm, Probe, Seen};
 
 /// From this terminal width on, two tables of prefixes fit side by side: by writes and by bytes.
 const WIDE: u16 = 130;

@@ -1,13 +1,13 @@
 //! Passes each [`Event`] to the part of the driver that handles it.
 
-use mainstay_raft::{Envelope, Message, Proposal, self as raft};
+use mainstay_raft::{self as raft, Envelope, Message, Proposal};
 use mainstay_runtime::Instant;
 use mainstay_types::{NodeId, Term};
 
-use crate::status::StopReason;
 use super::applying::{ApplyFinished, Task};
 use super::consensus::wal_writer::WalReport;
 use super::{Driver, Event};
+use crate::status::StopReason;
 
 impl Driver {
     #[expect(clippy::too_many_lines, reason = "a flat match with one arm for each event")]

@@ -9,9 +9,9 @@ use mainstay_types::NodeId;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use crate::status::StopReason;
 use super::consensus::wal_writer::WalReport;
 use super::{Driver, Event};
+use crate::status::StopReason;
 
 /// How long a member that stops waits until its last changes are in the store's file.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -62,7 +62,8 @@ pub use event::Event;
 use mainstay_budget::Pool;
 use mainstay_command::Op;
 use mainstay_datadir::findings::Finding;
-use mainstay_raft::{Entry, Role, self as raft};
+use mainstay_errors::ServeError;
+use mainstay_raft::{self as raft, Entry, Role};
 use mainstay_runtime::{Instant, Runtime, buggify, latest};
 use mainstay_store::auth;
 use mainstay_store::machine::{Applied, Machine};
@@ -72,16 +73,12 @@ use mainstay_watch::Hub;
 pub use membership::logging::log_changes;
 pub(crate) use requests::backpressure::Proposed;
 pub(crate) use requests::pending::CHANGE_TIMEOUT;
-pub use settings::{budget_bytes, Settings, peer_addresses};
+pub use settings::{Settings, budget_bytes, peer_addresses};
 pub use snapshots::checkpoints::Label;
 pub use snapshots::{Destination, Incoming, IncomingError};
-use mainstay_errors::ServeError;
 use tokio::sync::mpsc;
 use tracing::error;
 
-use crate::driver::timeout_cause::TimeoutCause;
-use crate::request_ids::RequestIds;
-use crate::status::{NodeStatus, StopReason};
 use self::applying::defragment::Defragmentation;
 use self::applying::stalls::Handover;
 use self::applying::store_writer::StoreWriter;
@@ -96,6 +93,9 @@ use self::requests::backpressure::{Admitted, Load};
 use self::requests::pending::PendingRequests;
 use self::snapshots::Snapshots;
 use self::timer::Timer;
+use crate::driver::timeout_cause::TimeoutCause;
+use crate::request_ids::RequestIds;
+use crate::status::{NodeStatus, StopReason};
 
 /// The maximum number of events handled per turn. The Raft node's output is processed only after
 /// all of them, so this bounds the delay for the first event.
@@ -201,7 +201,14 @@ impl Driver {
                 &settings,
             ),
             snapshots: Snapshots::new(runtime, stores, reading, events.clone(), metrics.clone()),
-            consensus: Consensus::new(node, wal, transport, settings.repairs.clone(), metrics, memory),
+            consensus: Consensus::new(
+                node,
+                wal,
+                transport,
+                settings.repairs.clone(),
+                metrics,
+                memory,
+            ),
             transfers: Transfers::default(),
             handover: Handover::new(settings.election_ticks, events.clone()),
             member: MemberState::new(settings.id, &machine.reader(), status),

@@ -15,10 +15,10 @@ use mainstay_runtime::Runtime;
 use mainstay_store::cluster::Membership;
 use mainstay_types::NodeId;
 
+use super::ENTRIES_PER_PAGE_MAX;
 use crate::authentication::Authentication;
 use crate::disk_space::DiskSpace;
 use crate::outbox::PeerAddress;
-use super::ENTRIES_PER_PAGE_MAX;
 
 #[derive(Clone)]
 pub struct Settings {

@@ -19,7 +19,9 @@ use mainstay_command::{Certificate, Fence, FenceChange, Op, Rejection, Revocatio
 use mainstay_errors::ServeError;
 use mainstay_identity::switch::Attempt;
 use mainstay_store::auth::{Auth, Principal};
-use mainstay_store::cluster::{Change, DowngradeError, Member, Membership, UnsafeChange, Version, self};
+use mainstay_store::cluster::{
+    self, Change, DowngradeError, Member, Membership, UnsafeChange, Version,
+};
 use mainstay_store::machine::backup::FullHash;
 use mainstay_store::mvcc::HashKv;
 use mainstay_types::{FormatLevel, NodeId, Origin};

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use mainstay_runtime::Runtime;
 use mainstay_watch::Hub;
 
-use crate::authentication::Authentication;
 use super::background::Background;
 use super::compaction_backlog::CompactionBacklog;
 use super::proposing::LastLeases;
+use crate::authentication::Authentication;
 
 /// The watch hub, the worker threads, and the limits on what slow clients may hold.
 pub struct ClientResources {

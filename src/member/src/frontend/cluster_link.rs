@@ -16,15 +16,15 @@ use mainstay_identity::Report;
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime, buggify};
 use mainstay_store::auth::Principal;
-use mainstay_store::cluster::{Change, Member, Membership, Reachable, UnsafeChange, self};
+use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
 use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision};
 use tokio::sync::oneshot;
 
+use super::context::MemberContext;
+use super::driver_link::DriverLink;
 use crate::agreement::Values;
 use crate::driver::event::{Forwarder, Replication};
 use crate::driver::{CHANGE_TIMEOUT, Event};
-use super::context::MemberContext;
-use super::driver_link::DriverLink;
 
 /// The pause before a membership change is proposed again if Raft did not accept it.
 const CHANGE_RETRY: Duration = Duration::from_millis(100);

@@ -15,11 +15,11 @@ use mainstay_types::{Index, LeaseId, NodeId, Origin};
 use mainstay_wal::{Wal, WalError};
 use tokio::sync::{mpsc, oneshot};
 
+use super::context::MemberContext;
 use crate::driver::event::{Forwarder, Replication, StateCopy};
 use crate::driver::requests::replies::Reply;
 use crate::driver::{Event, Proposed};
 use crate::request_ids::RequestIds;
-use super::context::MemberContext;
 
 const BATCH_EVENTS_MAX: usize = 256;
 

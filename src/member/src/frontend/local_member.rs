@@ -20,22 +20,22 @@ use mainstay_identity::Report;
 use mainstay_metrics::Metrics;
 use mainstay_repair_state::{Repairs, Running};
 use mainstay_runtime::{Executor, Runtime, latest};
-use mainstay_store::lease::{Lease, Leases, self};
+use mainstay_store::lease::{self, Lease, Leases};
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, LeaseId, NodeId, Origin};
 use tokio::sync::{Notify, mpsc};
 use tracing::info;
 
-use crate::agreement::Agreement;
-use crate::disk_space::DiskSpace;
-use crate::driver::Event;
-use crate::driver::requests::leases::LEASES_PER_PAGE;
-use crate::status::NodeStatus;
 use super::client_resources::ClientResources;
 use super::cluster_link::{ClusterLink, Levels, PeerCalls};
 use super::context::{Limits, MemberContext};
 use super::driver_link::DriverLink;
 use super::stream_waker::{StreamWaker, wake_round_robin};
+use crate::agreement::Agreement;
+use crate::disk_space::DiskSpace;
+use crate::driver::Event;
+use crate::driver::requests::leases::LEASES_PER_PAGE;
+use crate::status::NodeStatus;
 
 /// The time between two checks whether compacted rows are gone.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);

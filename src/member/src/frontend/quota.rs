@@ -1,4 +1,4 @@
-//! Rejects writes that the store's quota or the disk has no space for. `common/disk_space.rs` has
+//! Rejects writes that the store's quota or the disk has no space for. `disk_space.rs` has
 //! the rules.
 
 use mainstay_command::{AlarmAction, Op, Put, Rejection, Txn, TxnOp};

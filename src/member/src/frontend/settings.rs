@@ -4,8 +4,8 @@ use futures_util::future::join_all;
 use mainstay_store::cluster::Member;
 use mainstay_types::NodeId;
 
-use crate::agreement::Reported;
 use super::LocalMember;
+use crate::agreement::Reported;
 
 impl LocalMember {
     /// Updates [`LocalMember::agreement`] with the settings that the members have now.

@@ -17,8 +17,8 @@ use mainstay_store::cluster::Member;
 use mainstay_types::{Index, NodeId, hex};
 use tracing::{info, warn};
 
-use crate::frontend::LocalMember;
 use super::Periodic;
+use crate::frontend::LocalMember;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 

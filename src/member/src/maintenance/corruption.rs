@@ -47,8 +47,8 @@ use mainstay_store::mvcc::{HashJob, HashKv};
 use mainstay_types::{NodeId, Origin, hex};
 use tracing::{error, info, warn};
 
-use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
 use super::Periodic;
+use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
 
 /// How long another member may take to hash its keys. It reads all of them.
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);

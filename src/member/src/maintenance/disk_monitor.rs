@@ -1,4 +1,4 @@
-//! Checks the free disk space, and raises and clears the NOSPACE alarm. `common/disk_space.rs` has
+//! Checks the free disk space, and raises and clears the NOSPACE alarm. `disk_space.rs` has
 //! the rules.
 
 use std::collections::BTreeSet;

@@ -10,8 +10,8 @@ use mainstay_errors::ServeError;
 use mainstay_wal::{Wal, is_erasing};
 use tracing::{info, warn};
 
-use crate::frontend::LocalMember;
 use super::Periodic;
+use crate::frontend::LocalMember;
 
 const PAUSE: Duration = Duration::from_secs(2);
 

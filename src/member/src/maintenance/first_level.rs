@@ -11,8 +11,8 @@ use mainstay_errors::ServeError;
 use mainstay_runtime::Backoff;
 use mainstay_types::{FormatLevel, NodeId};
 
-use crate::frontend::{LocalMember, UpgradeStatus};
 use super::Periodic;
+use crate::frontend::{LocalMember, UpgradeStatus};
 
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -65,8 +65,8 @@ fn choose(status: &UpgradeStatus) -> FormatLevel {
 
 #[cfg(test)]
 mod tests {
-    use crate::frontend::{Levels, MemberLevels};
     use super::*;
+    use crate::frontend::{Levels, MemberLevels};
 
     #[test]
     fn a_late_founder_does_not_finalize_an_upgrade() {

@@ -21,8 +21,8 @@ use mainstay_store::cluster::alarms::{CORRUPT, NOSPACE};
 use mainstay_types::NodeId;
 use tracing::{info, warn};
 
-use crate::frontend::LocalMember;
 use super::Periodic;
+use crate::frontend::LocalMember;
 
 /// How often the log repeats a problem that lasts.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(30);

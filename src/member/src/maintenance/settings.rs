@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use super::Periodic;
 use crate::agreement::{QUOTA, Room};
 use crate::frontend::LocalMember;
-use super::Periodic;
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -19,9 +19,12 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
-use crate::queue::{Lane, self};
+use super::{
+    BackLink, CALL_TIMEOUT, Client, Inner, Link, REDIAL_MAX, REDIAL_MIN, Transport, dial,
+    encode_batch, limited, lock,
+};
+use crate::queue::{self, Lane};
 use crate::{OTHER_STORE, REMOVED, SIGN_OF_LIFE_INTERVAL};
-use super::{BackLink, CALL_TIMEOUT, Client, Inner, Link, REDIAL_MAX, REDIAL_MIN, Transport, dial, encode_batch, limited, lock};
 
 const LANE_HEADER: &str = "mainstay-lane";
 
@@ -129,7 +132,7 @@ impl Dialer {
         match status.message() {
             REMOVED if inbox.store_of(self.id).is_some() => inbox.removed(self.id),
             // A peer that this member has never met may have another history, so its removal counts
-            // only after `maintenance/identity.rs` has compared the two.
+            // only after `repair/src/identity.rs` has compared the two.
             REMOVED | OTHER_STORE => inbox.disputed(url),
             _ => {}
         }

@@ -48,9 +48,11 @@ use mainstay_net::{Channel, ChannelOptions, Http2};
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
 use mainstay_raft::{Envelope, Message, Rejection};
-use mainstay_runtime::{Address, Executor, Instant, LogLimit, Runtime, TaskHandle, buggify, timeout};
+use mainstay_runtime::{
+    Address, Executor, Instant, LogLimit, Runtime, TaskHandle, buggify, timeout,
+};
 use mainstay_store::cluster::level;
-use mainstay_store::codec::messages::{CodecError, self};
+use mainstay_store::codec::messages::{self, CodecError};
 use mainstay_tls::ClientTls;
 use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId};
 use prost::Message as _;
@@ -66,7 +68,7 @@ use mainstay_member::outbox::{PeerAddress, STALL_MAX};
 use mainstay_repair_state::Repairs;
 use mainstay_types::hex;
 
-use super::queue::{Lane, Queues, WINDOW_BYTES_MAX, self};
+use super::queue::{self, Lane, Queues, WINDOW_BYTES_MAX};
 use super::{Hello, Inbox, SIGN_OF_LIFE_INTERVAL, protocol};
 
 /// The pause before a lost connection is dialled again. It doubles up to `REDIAL_MAX`.

@@ -11,9 +11,9 @@ use mainstay_runtime::Runtime;
 use mainstay_tls::ClientTls;
 use tonic::{Code, Status};
 
+use super::{Silence, describe, dial, in_time, resolve};
 use crate::STORE_HEADER;
 use crate::queue::WINDOW_BYTES_MAX;
-use super::{Silence, describe, dial, in_time, resolve};
 
 /// Asks all `urls` concurrently, and yields each with its result. A URL at which this very process
 /// responds counts as silent. The peers ask `caller_urls` for a report in return.

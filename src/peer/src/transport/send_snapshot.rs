@@ -20,8 +20,8 @@ use mainstay_store::machine::snapshot::Sender;
 use tokio::sync::{Notify, mpsc};
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::{CHECKPOINTS_HEADER, RESTART_WITHIN, RESUME_WITHIN, STORE_HEADER, TRANSFER_HEADER};
 use super::{Batches, Transport, lock};
+use crate::{CHECKPOINTS_HEADER, RESTART_WITHIN, RESUME_WITHIN, STORE_HEADER, TRANSFER_HEADER};
 
 /// The pause before the sender dials again.
 const PAUSE: Duration = Duration::from_millis(500);

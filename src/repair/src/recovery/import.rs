@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mainstay_config::{Config, texts};
 use mainstay_datadir::import::{Import, ImportError, Options};
-use mainstay_datadir::{exchange, self as datadir};
+use mainstay_datadir::{self as datadir, exchange};
 use mainstay_identity::switch::Stage;
 use mainstay_member::status::StopReason;
 use mainstay_runtime::{LogLimit, Runtime, Worker};

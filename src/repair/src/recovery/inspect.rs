@@ -4,9 +4,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use mainstay_config::texts;
-use mainstay_datadir::findings::{Finding, Repair, self};
+use mainstay_datadir::findings::{self, Finding, Repair};
 use mainstay_datadir::salvage::{Loss, has_store};
-use mainstay_datadir::{BootError, Booted, replay, report, self as datadir};
+use mainstay_datadir::{self as datadir, BootError, Booted, replay, report};
 use mainstay_identity::{Ban, EMPTY_ORIGIN, Files, Report};
 use mainstay_runtime::{Lock, timeout};
 use mainstay_store::machine::Reader;

@@ -1,10 +1,10 @@
 //! Opens the data directory, and first creates or repairs it if that is necessary.
 //!
 //! The start repeats three things until the member may run:
-//! 1. It observes its directory ([`inspect`](crate::recovery::inspect)) and its peers
-//!    ([`survey`](crate::recovery::survey)).
+//! 1. It observes its directory ([`inspect`]) and its peers
+//!    ([`survey`]).
 //! 2. The crate `identity` decides on a step. Nothing here makes or overrules such a decision.
-//! 3. It carries that step out ([`steps`](crate::recovery::steps)), or waits ([`waiting`](crate::recovery::waiting)).
+//! 3. It carries that step out ([`steps`]), or waits ([`waiting`]).
 //!
 //! Invariants:
 //! - Nothing is moved before the cluster has confirmed the repair, and nothing is deleted without
@@ -29,9 +29,11 @@ use std::time::Duration;
 
 use mainstay_audit::Audit;
 use mainstay_config::{ClusterState, Config, texts};
-use mainstay_datadir::findings::{Finding, Record, Repair, self};
-use mainstay_datadir::{BootError, Booted, rebuild, self as datadir};
-use mainstay_identity::{Clock, Commit, Decision, Intent, Notes, Place, Report, Settings, Step, decide};
+use mainstay_datadir::findings::{self, Finding, Record, Repair};
+use mainstay_datadir::{self as datadir, BootError, Booted, rebuild};
+use mainstay_identity::{
+    Clock, Commit, Decision, Intent, Notes, Place, Report, Settings, Step, decide,
+};
 use mainstay_member::disk_space::Shares;
 use mainstay_member::maintenance::auto_backup;
 use mainstay_member::status::StopReason;
@@ -43,10 +45,10 @@ use mainstay_types::NodeId;
 use mainstay_wal::WalOptions;
 use tracing::{info, warn};
 
+use super::StartError;
 use crate::recovery::inspect::Found;
 use crate::recovery::new_member::{Initial, founding, initial_members};
 use crate::recovery::survey::Peers;
-use super::StartError;
 
 /// The default of `--initial-cluster-token`.
 const DEFAULT_TOKEN: &str = "etcd-cluster";

@@ -1,5 +1,5 @@
 //! The steps that create a member: a bootstrap, a join, and a rejoin under a new id.
-//! `api/src/grpc/rejoin.rs` is the leader's side of the last one.
+//! `peer/src/rejoin.rs` is the leader's side of the last one.
 //!
 //! All of them first record the store id of the new directory, and clear that record before the
 //! member runs. A step that is interrupted, or fails on a full disk, is therefore repeated with the
@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use mainstay_config::{Config, texts};
 use mainstay_datadir::findings::{Finding, Record, Repair};
-use mainstay_datadir::quarantine::{Tag, self};
-use mainstay_datadir::rebuild::{LogOutline, self};
-use mainstay_datadir::{BootError, NewMember, replay, report, self as datadir};
+use mainstay_datadir::quarantine::{self, Tag};
+use mainstay_datadir::rebuild::{self, LogOutline};
+use mainstay_datadir::{self as datadir, BootError, NewMember, replay, report};
 use mainstay_identity::{Founding, Report};
 use mainstay_peer::transport::client_at;
 use mainstay_proto::internal::RejoinRequest;
@@ -20,15 +20,15 @@ use mainstay_repair_state::Observed;
 use mainstay_runtime::timeout;
 use mainstay_storage::generations;
 use mainstay_store::cluster::identity::bootstrap_member_id;
-use mainstay_store::cluster::level::{UnsupportedLevel, self};
+use mainstay_store::cluster::level::{self, UnsupportedLevel};
 use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries};
 use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId};
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
+use super::discovery;
 use crate::recovery::{Obstacle, Recovery};
 use crate::{StartError, hex};
-use super::discovery;
 
 /// The timeout of a `Rejoin` call. In that time, the leader calls this member back to verify its
 /// address, and commits the replacement.

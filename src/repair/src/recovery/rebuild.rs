@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use mainstay_datadir::BootError;
 use mainstay_datadir::findings::{Finding, Record, Repair};
-use mainstay_datadir::quarantine::{Tag, self};
-use mainstay_datadir::rebuild::{LogOutline, self};
+use mainstay_datadir::quarantine::{self, Tag};
+use mainstay_datadir::rebuild::{self, LogOutline};
 use mainstay_identity::Comparison::Forked;
 use mainstay_identity::{History, Report};
 use mainstay_member::disk_space::Shares;

@@ -9,10 +9,10 @@ use mainstay_member::disk_space::Shares;
 use mainstay_types::{Revision, StoreId};
 use tracing::warn;
 
-use crate::StartError;
-use crate::recovery::{Obstacle, Recovery, Round};
 use super::inspect::Found;
 use super::survey::{DEFAULT_URL, Silent};
+use crate::StartError;
+use crate::recovery::{Obstacle, Recovery, Round};
 
 impl Recovery<'_> {
     /// Carries out any step but `Open`. After `Ok`, the directory must be read again.

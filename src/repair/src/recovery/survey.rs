@@ -104,7 +104,8 @@ impl Recovery<'_> {
         // A forced member may be a copy for inspection, which the real cluster must not hear of.
         let is_forced = self.config.force_new_cluster;
         let caller_urls = if is_forced { Vec::new() } else { self.own_urls() };
-        let mut responses = survey(self.runtime, self.repairs, self.tls.as_ref(), urls, &caller_urls);
+        let mut responses =
+            survey(self.runtime, self.repairs, self.tls.as_ref(), urls, &caller_urls);
 
         // A forced member waits for slow peers too, because no handshake can undo its next step.
         let hurries = own.holds.is_intact() && !is_forced;

@@ -8,11 +8,11 @@ use mainstay_identity::{Intent, Peer, Step, Wait};
 use mainstay_member::status::StopReason;
 use mainstay_types::text::quoted;
 
+use super::inspect::Found;
+use super::steps::repair_of;
 use crate::StartError;
 use crate::recovery::{Recovery, Round, place};
 use crate::remedy::remedy;
-use super::inspect::Found;
-use super::steps::repair_of;
 
 /// The pause between two decisions of a member that waits.
 const PAUSE: Duration = Duration::from_secs(1);

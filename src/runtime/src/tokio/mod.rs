@@ -51,8 +51,11 @@ use rand::{Rng, SeedableRng};
 use super::files::Files;
 use super::limits::{Limits, no_thread};
 use super::lookups::Lookups;
-use super::optional::{Call, self};
-use super::{Address, BoxFuture, Disk, Executor, Instant, Job, Listener, Process, Resolver, Runtime, Service, Stream, System, TaskHandle, Worker, dns, yielding};
+use super::optional::{self, Call};
+use super::{
+    Address, BoxFuture, Disk, Executor, Instant, Job, Listener, Process, Resolver, Runtime,
+    Service, Stream, System, TaskHandle, Worker, dns, yielding,
+};
 
 /// How long [`Tokio::start`] waits for the workers at its end.
 const WORKERS_WAIT: Duration = Duration::from_secs(10);
@@ -545,9 +548,9 @@ mod tests {
     use ::tokio::net::{TcpListener, TcpStream};
     use socket2::{Domain, Socket, Type};
 
-    use super::*;
-    use super::sockets::{AnyStream, connect_any, tuned};
     use super::super::timeout;
+    use super::sockets::{AnyStream, connect_any, tuned};
+    use super::*;
 
     fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
         Tokio::start(Settings::default(), main).expect("a runtime")

@@ -10,11 +10,13 @@ use mainstay_audit::Audit;
 use mainstay_budget::Budget;
 use mainstay_command::Rejection;
 use mainstay_config::{Config, Feature, texts};
-use mainstay_datadir::{Booted, self as datadir};
+use mainstay_datadir::{self as datadir, Booted};
 use mainstay_member::authentication::{Authentication, TokenKind};
-use mainstay_member::disk_space::{DiskSpace, Shares, self};
+use mainstay_member::disk_space::{self, DiskSpace, Shares};
 use mainstay_member::driver::{Channels, Driver, Event, Loaded, Settings, budget_bytes};
-use mainstay_member::frontend::{ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls};
+use mainstay_member::frontend::{
+    ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls,
+};
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::outbox::Outbox as _;
 use mainstay_member::status::NodeStatus;

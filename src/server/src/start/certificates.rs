@@ -16,7 +16,10 @@ use mainstay_net::Security;
 use mainstay_repair::StartError;
 use mainstay_runtime::{Executor, Runtime, latest};
 use mainstay_store::cluster::Membership;
-use mainstay_tls::{Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, RevokedIds, ServerTls, ServerTlsOptions, self as tls};
+use mainstay_tls::{
+    self as tls, Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, RevokedIds, ServerTls,
+    ServerTlsOptions,
+};
 
 /// How soon the open connections of a revoked certificate are closed.
 const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);

@@ -36,7 +36,12 @@ impl Port {
     }
 
     /// Starts a temporary server for peers.
-    pub(super) fn answer_peers(&mut self, runtime: &Runtime, repairs: &Arc<Repairs>, audit: &Audit) {
+    pub(super) fn answer_peers(
+        &mut self,
+        runtime: &Runtime,
+        repairs: &Arc<Repairs>,
+        audit: &Audit,
+    ) {
         let pages = Router::new().fallback(async || StatusCode::SERVICE_UNAVAILABLE);
         let service = Split::new(routes::starting(runtime, repairs, audit), pages);
         self.early =

@@ -17,7 +17,7 @@ use axum::Router;
 use mainstay_audit::Audit;
 use mainstay_config::{Config, ETCD_VERSION, Feature, texts};
 use mainstay_datadir::salvage::has_store;
-use mainstay_datadir::{BootError, Booted, DataDirPaths, self as datadir};
+use mainstay_datadir::{self as datadir, BootError, Booted, DataDirPaths};
 use mainstay_member::authentication::TokenKind;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::settings;
@@ -109,7 +109,8 @@ impl Checked {
 }
 
 /// Starts tasks beside a member whose driver runs, before that serves its peers.
-pub type Companion = Box<dyn FnOnce(&Config, &Runtime, &LocalMember, &Certificates) -> Pages + Send>;
+pub type Companion =
+    Box<dyn FnOnce(&Config, &Runtime, &LocalMember, &Certificates) -> Pages + Send>;
 
 /// What a member serves besides its own API.
 #[derive(Default)]
@@ -170,7 +171,8 @@ async fn start_member(
     let add_remedy = |error| remedy::add(error, &config, has_store(&*runtime.disk(), &paths));
     let probes = Box::new(|| ports.answer_probes(&runtime, &repairs));
     let recovery =
-        Recovery::new(&config, &runtime, &repairs, tls.dial.clone(), audit.clone(), probes).map_err(add_remedy)?;
+        Recovery::new(&config, &runtime, &repairs, tls.dial.clone(), audit.clone(), probes)
+            .map_err(add_remedy)?;
     let Opened { booted, settings } = boot(recovery).await.map_err(add_remedy)?;
     // Every peer that has called so far was rejected because this member was starting. From now
     // on, a call is only noted if the peer is starting itself, or disagrees with this member.
@@ -181,7 +183,8 @@ async fn start_member(
     let checks_keys =
         !settings.is_new && config.feature_gates.enabled(Feature::InitialCorruptCheck);
     let (member, driver) =
-        assemble(&config, &runtime, booted, &repairs, tls.dial.clone(), audit, tokens).map_err(add_remedy)?;
+        assemble(&config, &runtime, booted, &repairs, tls.dial.clone(), audit, tokens)
+            .map_err(add_remedy)?;
     let local = member.local[0].clone();
     tasks::start_driver(&runtime, driver);
     tasks::start_maintenance(&config, &runtime, &local, &paths);

@@ -3,12 +3,12 @@
 //! A port goes through three stages: it is only bound ([`Listeners`]), it has a temporary server
 //! while the data directory is read ([`Ports`]), and it has its real one ([`Services`]).
 
-use std::io::{ErrorKind, self};
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 use mainstay_api::grpc::Api;
-use mainstay_api::http::origins::Origins;
 use mainstay_api::http;
+use mainstay_api::http::origins::Origins;
 use mainstay_audit::Audit;
 use mainstay_config::{Config, Url, texts};
 use mainstay_member::frontend::LocalMember;

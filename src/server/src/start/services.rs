@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use mainstay_api::grpc::Api;
 use mainstay_api::grpc::txn::KvService;
-use mainstay_api::http::origins::Origins;
 use mainstay_api::http;
+use mainstay_api::http::origins::Origins;
 use mainstay_config::{Config, LogLevel};
 use mainstay_member::frontend::{Handle, LocalMember};
 use mainstay_net::grpc::fast_path::FastPath;

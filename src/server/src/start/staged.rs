@@ -42,12 +42,20 @@ pub async fn run_staged<T, F: Future<Output = Result<T, StartError>>>(
     let repairs = Arc::new(Repairs::new(runtime, &paths, config.auto_repair, recover));
     let audit = Audit::default();
     let ports = listeners.into_ports(&config, runtime, &tls, &repairs, &audit);
-    let mut recovery = Recovery::new(&config, runtime, &repairs, tls.dial.clone(), audit.clone(), Box::new(|| {}))?;
+    let mut recovery = Recovery::new(
+        &config,
+        runtime,
+        &repairs,
+        tls.dial.clone(),
+        audit.clone(),
+        Box::new(|| {}),
+    )?;
     // The state says where the directory will lie.
     recovery.place = place(real, runtime);
     let Opened { booted, .. } = boot(recovery).await?;
 
-    let (member, driver) = assemble(&config, runtime, booted, &repairs, tls.dial.clone(), audit, tokens)?;
+    let (member, driver) =
+        assemble(&config, runtime, booted, &repairs, tls.dial.clone(), audit, tokens)?;
     let candidate = Candidate(member.local[0].clone());
     tasks::start_driver(runtime, driver);
     let services = Services { config: &config, runtime, member: &member, pages: &pages };

@@ -7,10 +7,13 @@ use mainstay_datadir::DataDirPaths;
 use mainstay_identity::Settings;
 use mainstay_member::driver::Driver;
 use mainstay_member::frontend::LocalMember;
-use mainstay_member::maintenance::auto_compaction::{Retention, self};
-use mainstay_member::maintenance::corruption::{Check, self};
+use mainstay_member::maintenance::auto_compaction::{self, Retention};
+use mainstay_member::maintenance::corruption::{self, Check};
 use mainstay_member::maintenance::scrub::Scrubber;
-use mainstay_member::maintenance::{Periodic, arbiter, auto_backup, auto_defrag, disk_monitor, erasure, first_level, health_monitor, settings};
+use mainstay_member::maintenance::{
+    Periodic, arbiter, auto_backup, auto_defrag, disk_monitor, erasure, first_level,
+    health_monitor, settings,
+};
 use mainstay_repair::{identity, old_files, triggers as repair_triggers};
 use mainstay_runtime::{Executor, Runtime};
 use mainstay_tls::ClientTls;
@@ -83,7 +86,11 @@ pub(super) fn start_corruption_checks(config: &Config, runtime: &Runtime, local:
 
 /// Starts the tasks that detect when this member needs a repair, and the one that promotes rejoined
 /// learners.
-pub(super) fn start_repair_tasks(local: &LocalMember, settings: Settings, tls: Option<Arc<ClientTls>>) {
+pub(super) fn start_repair_tasks(
+    local: &LocalMember,
+    settings: Settings,
+    tls: Option<Arc<ClientTls>>,
+) {
     let runtime = local.runtime();
     let member = || Periodic::new(local);
     detach(runtime, "identity", identity::check(member(), settings, tls));

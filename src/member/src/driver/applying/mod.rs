@@ -45,12 +45,12 @@ use mainstay_watch::Hub;
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
-use crate::apply_metrics;
 use self::store_writer::StoreWriter;
 use super::Settings;
 use super::event::{CopyReply, Event};
 use super::snapshots::Opened;
 use super::snapshots::compaction_pause::Backlog;
+use crate::apply_metrics;
 
 pub(super) enum Task {
     /// Apply committed entries.

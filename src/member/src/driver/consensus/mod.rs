@@ -26,7 +26,10 @@ use mainstay_command::Rejection;
 use mainstay_errors::ServeError;
 use mainstay_identity::History;
 use mainstay_metrics::Metrics;
-use mainstay_raft::{ConfChange, Entry, Envelope, Input, LogRead, Node, Proposal, ReadId, Ready, Role, SnapshotMeta, Ticket};
+use mainstay_raft::{
+    ConfChange, Entry, Envelope, Input, LogRead, Node, Proposal, ReadId, Ready, Role, SnapshotMeta,
+    Ticket,
+};
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Instant, Worker, buggify};
 use mainstay_store::cluster::Membership;
@@ -35,12 +38,12 @@ use mainstay_types::{Index, NodeId};
 use mainstay_wal::Mark;
 use tracing::{info, warn};
 
-use crate::outbox::Transport;
 use self::log_memory::LogMemory;
 use self::retention::Retention;
 use self::wal_writer::{HandOver, WalWriter};
 use super::Settings;
 use super::event::Replication;
+use crate::outbox::Transport;
 
 /// The Raft node with its WAL writer and transport. See the module docs.
 pub(super) struct Consensus {

@@ -20,8 +20,8 @@ use mainstay_runtime::{Executor, Runtime, Worker, buggify};
 use mainstay_types::Index;
 use mainstay_wal::{Mark, Wal, WalBatch, WalError, WalRecord};
 
-use crate::disk_space::DiskSpace;
 use super::sync_pacer::SyncPacer;
+use crate::disk_space::DiskSpace;
 
 /// The WAL writes of one `Ready`, or the reset of the WAL after a snapshot.
 #[derive(Default)]

@@ -20,11 +20,11 @@ use mainstay_store::machine::Reader;
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 use tracing::{error, info, warn};
 
+use super::logging::log_changes;
 use crate::disk_space::DiskSpace;
 use crate::driver::Settings;
 use crate::driver::applying::stalls::Stall;
 use crate::status::{NodeStatus, StopReason};
-use super::logging::log_changes;
 
 /// How long a removed member keeps running, so that it can tell the others what is committed. The
 /// value is etcd's.

@@ -30,8 +30,8 @@ use mainstay_raft::{Envelope, Message};
 use mainstay_runtime::{Instant, buggify};
 use mainstay_types::Origin;
 
-use crate::fair_queue::FairQueue;
 use super::proposals::Reply;
+use crate::fair_queue::FairQueue;
 
 /// The maximum number of client proposals passed to the Raft node per turn of the driver. That many
 /// take a few milliseconds.

@@ -32,7 +32,7 @@ use mainstay_raft::{Entry, Node, Payload, ReadId};
 use mainstay_runtime::Instant;
 use mainstay_store::auth::{Auth, Principal};
 use mainstay_store::cluster::alarms;
-use mainstay_store::lease::{Clock, ClockOptions, Proposal, Renewal, self};
+use mainstay_store::lease::{self, Clock, ClockOptions, Proposal, Renewal};
 use mainstay_store::machine::Reader;
 use mainstay_types::{Index, LeaseId, Term};
 use tokio::sync::oneshot;

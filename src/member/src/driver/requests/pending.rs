@@ -20,23 +20,25 @@ use mainstay_budget::Pool;
 use mainstay_command::{Command, Op};
 use mainstay_errors::ServeError;
 use mainstay_metrics::Metrics;
-use mainstay_raft::{Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, RejectedProposal, Role};
+use mainstay_raft::{
+    Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, RejectedProposal, Role,
+};
 use mainstay_runtime::{Instant, Runtime, buggify};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::Change;
 use mainstay_store::machine::{Applied, Reader};
 use mainstay_types::{Index, Term};
 
-use crate::driver::Settings;
-use crate::driver::event::MembersReply;
-use crate::driver::membership::changes::MembershipChanges;
-use crate::driver::timeout_cause::TimeoutCause;
-use crate::request_ids::RequestIds;
 use super::backpressure::{Proposed, Requests};
 use super::leases::LeaderLeases;
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::replies::Replies;
+use crate::driver::Settings;
+use crate::driver::event::MembersReply;
+use crate::driver::membership::changes::MembershipChanges;
+use crate::driver::timeout_cause::TimeoutCause;
+use crate::request_ids::RequestIds;
 
 /// How long a call waits for a membership change. Callers usually give up earlier.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);

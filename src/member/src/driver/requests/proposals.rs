@@ -35,9 +35,9 @@ use mainstay_raft::{Payload, Proposal};
 use mainstay_runtime::Instant;
 use mainstay_types::Term;
 
-use crate::request_ids::RequestIds;
 use super::backpressure::{Lanes, PROPOSAL_BYTES, Proposed};
-use super::replies::{Replies, self};
+use super::replies::{self, Replies};
+use crate::request_ids::RequestIds;
 
 pub(crate) type Reply = replies::Reply<Outcome>;
 

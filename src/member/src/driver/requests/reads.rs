@@ -19,7 +19,7 @@ use mainstay_raft::ReadId;
 use mainstay_runtime::Instant;
 use mainstay_types::Index;
 
-use super::replies::{Replies, self};
+use super::replies::{self, Replies};
 
 /// The channel that a read waits on.
 pub(crate) type Reply = replies::Reply<()>;

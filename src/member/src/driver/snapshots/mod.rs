@@ -46,13 +46,13 @@ use mainstay_types::{ClusterId, Index, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
-use crate::driver::store_cleanup::remove_when_closed;
 use self::checkpoints::{Checkpoints, Label};
 use self::compaction_pause::TransferPause;
 use super::Settings;
 use super::applying::{Applier, Task};
 use super::consensus::Consensus;
 use super::event::{CopyReply, Event, StateCopy};
+use crate::driver::store_cleanup::remove_when_closed;
 
 /// How often the log repeats why a snapshot has not arrived.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);

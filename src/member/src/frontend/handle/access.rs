@@ -11,11 +11,11 @@ use mainstay_store::auth::{Auth, Principal, ROOT, Requester};
 use mainstay_tls::PeerIdentity;
 use mainstay_types::Origin;
 
+use super::Handle;
 use crate::authentication::Credentials;
 use crate::frontend::admin::Admin;
 use crate::frontend::context::Availability;
 use crate::frontend::proposing::Size;
-use super::Handle;
 
 /// The sender of a request that passed [`Handle::admit`].
 ///

@@ -7,15 +7,18 @@ use std::sync::Arc;
 
 use mainstay_audit::{Entry, Subject, Verdict, announce};
 use mainstay_budget::Charge;
-use mainstay_command::{AuthOp, KeyRange, KeyValue, LongRange, Op, Outcome, Range, RangeOutcome, Rejection, Sender, Txn, TxnOutcome};
+use mainstay_command::{
+    AuthOp, KeyRange, KeyValue, LongRange, Op, Outcome, Range, RangeOutcome, Rejection, Sender,
+    Txn, TxnOutcome,
+};
 use mainstay_errors::ServeError;
 use mainstay_store::auth::{Auth, Requester};
 use mainstay_store::mvcc::{Read, Store};
 
-use crate::apply_metrics::count_read_only;
-use crate::frontend::{proposing, quota};
 use super::access::Caller;
 use super::{CHUNK_BYTES, Handle};
+use crate::apply_metrics::count_read_only;
+use crate::frontend::{proposing, quota};
 
 /// A transaction that reads at most this many keys takes only a few milliseconds, so it runs
 /// through `Handle::chunk`. A larger one runs through `Handle::job`.

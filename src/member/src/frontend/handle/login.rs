@@ -4,9 +4,9 @@ use mainstay_command::{AuthOp, Op, Outcome, Rejection, Secret};
 use mainstay_errors::ServeError;
 use mainstay_store::auth::Requester;
 
-use crate::authentication::{Authentication, password_hash};
 use super::Handle;
 use super::access::Caller;
+use crate::authentication::{Authentication, password_hash};
 
 impl Handle {
     /// Authenticates a user and returns a token.

@@ -26,13 +26,13 @@ pub use self::access::{Admission, Caller, StreamGuard};
 pub use self::leases::LiveLease;
 use mainstay_errors::ServeError;
 
-use crate::status::NodeStatus;
 use super::backup_stream::BackupStream;
 use super::chunked::Chunked;
 use super::context::Limits;
 use super::local_member::LocalMember;
 use super::upgrade::UpgradeStatus;
 use super::watch_stream::WatchStream;
+use crate::status::NodeStatus;
 
 /// The memory reserved for one chunk of a long read, covering its keys and their encoding. A very
 /// large last value can exceed this, and the excess is charged afterwards.
