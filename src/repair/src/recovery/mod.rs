@@ -30,7 +30,7 @@ use std::time::Duration;
 use mainstay_audit::Audit;
 use mainstay_config::{ClusterState, Config, texts};
 use mainstay_datadir::findings::{self, Finding, Record, Repair};
-use mainstay_datadir::{self as datadir, BootError, Booted, rebuild};
+use mainstay_datadir::{self as datadir, BootError, Booted};
 use mainstay_identity::{
     Clock, Commit, Decision, Intent, Notes, Place, Report, Settings, Step, decide,
 };
@@ -76,7 +76,7 @@ pub struct Recovery<'a> {
     /// The URLs of the peers that have called, or that the directory or another peer has listed.
     pub(crate) heard: BTreeSet<String>,
     /// Caches the result of `Recovery::identity`, which has to read the WAL.
-    pub(crate) identity: Option<rebuild::LogOutline>,
+    pub(crate) identity: Option<datadir::rebuild::LogOutline>,
     pub(crate) has_read_twice: bool,
     pub(crate) has_failed_to_lead: bool,
     pub(crate) began: Instant,
@@ -259,7 +259,7 @@ impl<'a> Recovery<'a> {
             finding: record.finding,
             permit: self.repairs.permit(),
             has_order: record.order.is_some(),
-            is_rebuild_requested: rebuild::is_requested(&*disk, &self.repairs.paths),
+            is_rebuild_requested: datadir::rebuild::is_requested(&*disk, &self.repairs.paths),
             has_moved_data_aside: names.iter().any(|it| it.starts_with(datadir::OLD_MEMBER)),
             ..self.notes
         }
