@@ -19,7 +19,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("net", "listener grpc channel silence http1_client options caller connections http2"),
     (
         "peer",
-        "routes service forward identity rejoin receive_snapshot state_copy inbox transport \
+        "routes pages service forward identity rejoin receive_snapshot state_copy inbox transport \
          speaker queue protocol",
     ),
     ("repair", "boot recovery finish identity triggers old_files remedy addresses error"),

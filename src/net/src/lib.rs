@@ -37,6 +37,7 @@ mod http1_client;
 mod http2;
 mod listener;
 mod options;
+pub mod pages;
 mod silence;
 
 pub use caller::{ConnectionInfo, ConnectionMemory, origin};

@@ -27,6 +27,7 @@
 pub mod forward;
 mod identity;
 pub mod inbox;
+pub mod pages;
 mod protocol;
 mod queue;
 mod receive_snapshot;

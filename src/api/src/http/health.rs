@@ -7,10 +7,9 @@ use bytes::Bytes;
 use mainstay_command::{KeyRange, Range};
 use mainstay_errors::status;
 use mainstay_member::frontend::LocalMember;
+use mainstay_net::pages::{not_found, only_get};
 use mainstay_proto::etcdserverpb::AlarmType;
 use tracing::error;
-
-use super::only_get;
 
 /// Finds all values of a query parameter. It does not decode percent signs, because probes only
 /// send plain words.
@@ -211,7 +210,7 @@ async fn one(
 ) -> Response {
     match all.iter().find(|check| check.name() == name) {
         Some(check) => checks(local, path, std::slice::from_ref(check), query).await,
-        None => super::not_found().await,
+        None => not_found().await,
     }
 }
 

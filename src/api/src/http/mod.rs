@@ -23,8 +23,8 @@ use axum::Router;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use mainstay_config::PROGRAM;
 use mainstay_member::frontend::LocalMember;
+use mainstay_net::pages::{not_found, only_get};
 use mainstay_repair_state::Repairs;
 
 use crate::grpc::maintenance::SERVER_VERSION;
@@ -66,40 +66,9 @@ pub fn repair_routes(repairs: Arc<Repairs>) -> Router {
     Router::new().fallback(respond)
 }
 
-/// Builds the HTTP routes of a peer port, which also serves the peer protocol.
-pub fn peer_routes(local: LocalMember) -> Router {
-    Router::new()
-        .route("/version", any(version))
-        .route("/members", any(members))
-        .fallback(unknown_peer_path)
-        .with_state(local)
-}
-
-/// Responds to a path that the peer port does not serve. During a migration, an etcd may forward
-/// requests here. It would take a 404 to mean that the lease or member does not exist, and its
-/// clients would end their sessions.
-async fn unknown_peer_path(uri: Uri) -> Response {
-    if ["/leases", "/members/promote/"].iter().any(|path| uri.path().starts_with(path)) {
-        return (StatusCode::SERVICE_UNAVAILABLE, "this member runs Mainstay\n").into_response();
-    }
-    not_found().await
-}
-
-async fn not_found() -> Response {
-    (StatusCode::NOT_FOUND, [(header::X_CONTENT_TYPE_OPTIONS, "nosniff")], "404 page not found\n")
-        .into_response()
-}
-
-/// Returns a 405 response for any method except GET, like etcd's probes. `None` means proceed.
-fn only_get(method: &Method) -> Option<Response> {
-    (method != Method::GET).then(|| {
-        (
-            StatusCode::METHOD_NOT_ALLOWED,
-            [(header::ALLOW, "GET"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")],
-            "Method Not Allowed\n",
-        )
-            .into_response()
-    })
+/// Builds the route of `/version` alone, which every port of etcd has.
+pub fn version_route(local: LocalMember) -> Router {
+    Router::new().route("/version", any(version)).with_state(local)
 }
 
 async fn version(
@@ -116,26 +85,4 @@ async fn version(
         "storage": known.as_deref().unwrap_or("unknown"),
     });
     ([(header::CONTENT_TYPE, "application/json")], text.to_string()).into_response()
-}
-
-/// Lists the members for a member that joins. As in etcd, the ids are JSON numbers.
-async fn members(
-    axum::extract::State(local): axum::extract::State<LocalMember>,
-    method: Method,
-) -> Response {
-    if let Some(rejected) = only_get(&method) {
-        return rejected;
-    }
-    let members: Vec<String> =
-        local.reader().members().members().map(|member| member.to_json()).collect();
-    (
-        [
-            (header::CONTENT_TYPE.as_str(), "application/json".to_owned()),
-            ("X-Etcd-Cluster-ID", format!("{:x}", local.cluster_id().0)),
-            // Lets a new member tell this server from etcd (`repair/src/recovery/survey.rs`).
-            ("Server", PROGRAM.to_owned()),
-        ],
-        format!("[{}]\n", members.join(",")),
-    )
-        .into_response()
 }

@@ -152,5 +152,6 @@ pub(super) fn peer_service(
         member.stores.clone(),
     );
     let calls = routes::running(runtime, local, service.on_trial(is_on_trial));
-    Split::new(calls, http::peer_routes(local.clone()).merge(pages))
+    let own_pages = mainstay_peer::pages::routes(local.clone());
+    Split::new(calls, own_pages.merge(http::version_route(local.clone())).merge(pages))
 }
