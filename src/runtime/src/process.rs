@@ -1,7 +1,8 @@
 //! Reads data about this process from Linux's `/proc/self`, for metrics, and locks its memory.
 //!
 //! It needs only the files of the process itself, because systemd's `ProcSubset=pid` hides the
-//! others. procfs does not know the counters of `netstat`, so we parse those.
+//! others. procfs does not know the counters of `netstat`, and rejects a `status` that lacks one
+//! of its many fields, so we parse those two.
 
 use std::fs;
 use std::sync::LazyLock;
@@ -94,6 +95,10 @@ fn octets(text: &str) -> Option<Octets> {
     Some(Octets { received_bytes: find("InOctets")?, sent_bytes: find("OutOctets")? })
 }
 
+/// The number of the capability CAP_IPC_LOCK.
+#[cfg(target_os = "linux")]
+const CAP_IPC_LOCK: u32 = 14;
+
 /// Disables transparent huge pages for this process. The kernel zeroes a page on first use. For a
 /// huge page, that took 6 ms on a virtual machine, and stalled all requests on the faulting thread.
 pub(super) fn avoid_huge_pages() {
@@ -111,13 +116,11 @@ pub(super) fn avoid_huge_pages() {
 #[cfg(target_os = "linux")]
 pub(super) fn lock_memory() {
     use rustix::mm::{MlockAllFlags, mlockall};
-    use rustix::thread::{CapabilitySet, capabilities};
-    let may_lock =
-        || capabilities(None).is_ok_and(|it| it.effective.contains(CapabilitySet::IPC_LOCK));
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     let locked = if !super::optional::Call::Mlockall.is_allowed() {
         Err("a filter of system calls forbids mlockall".to_owned())
-    } else if getrlimit(Resource::Memlock).current.is_none() || may_lock() {
+    } else if getrlimit(Resource::Memlock).current.is_none() || has(&status, CAP_IPC_LOCK) {
         mlockall(flags).map_err(|error| error.to_string())
     } else {
         Err("locked memory is limited; set LimitMEMLOCK=infinity, or grant CAP_IPC_LOCK".to_owned())
@@ -132,6 +135,14 @@ pub(super) fn lock_memory() {
     tracing::warn!("--memory-mlock has an effect only on Linux");
 }
 
+/// Tells whether a process has a capability, by its `/proc/PID/status`.
+#[cfg(target_os = "linux")]
+fn has(status: &str, capability: u32) -> bool {
+    let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let set = line.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
+    set.is_some_and(|set| set >> capability & 1 == 1)
+}
+
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
@@ -143,6 +154,14 @@ mod tests {
         assert!(now.resident_bytes > 1 << 20 && now.virtual_bytes >= now.resident_bytes, "{now:?}");
         assert!(now.descriptors >= 3 && now.descriptors <= now.descriptors_max, "{now:?}");
         assert!(now.started > Duration::from_secs(1_600_000_000), "{now:?}");
+    }
+
+    #[test]
+    fn capabilities_are_bits() {
+        assert!(has("Name:\tx\nCapEff:\t000001ffffffffff\n", CAP_IPC_LOCK));
+        assert!(has("CapEff:\t0000000000004000\n", CAP_IPC_LOCK));
+        assert!(!has("CapEff:\t00000000a80425fb\nCapBnd:\tffff\n", CAP_IPC_LOCK));
+        assert!(!has("", CAP_IPC_LOCK));
     }
 
     #[test]
