@@ -236,12 +236,15 @@ async fn serve(
     workload_rng: Rng,
 ) -> End {
     let starting = async move {
-        let Some(child) = etcd else {
-            let checked = mainstay_server::Checked::new(config, &runtime)?;
-            return mainstay_server::start_with(checked, runtime, audit, None).await;
-        };
-        let launcher = Arc::new(SimLauncher { runtime: runtime.clone(), child });
-        mainstay_switch::start(config, runtime, launcher, audit).await
+        let launcher = etcd.map(|child| Arc::new(SimLauncher { runtime: runtime.clone(), child }));
+        if let Some(launcher) = &launcher
+            && mainstay_switch::is_needed(&config, &*runtime.disk(), &**launcher)
+        {
+            return mainstay_switch::start(config, runtime, launcher.clone(), audit).await;
+        }
+        let checked = mainstay_server::Checked::new(config, &runtime)?;
+        let way_back = launcher.map(|launcher| mainstay_switch::way_back(launcher));
+        mainstay_server::start_with(checked, runtime, audit, way_back).await
     };
     let mut stopped = std::pin::pin!(async {
         // Only an explicit send is a stop request. A dropped sender is not.
