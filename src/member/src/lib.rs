@@ -29,10 +29,11 @@
 //!   (`driver/snapshots/compaction_pause.rs`).
 //! - A leader that applies nothing gives way (`driver/applying/stalls.rs`).
 //! - Defragmentation makes a compact copy that follows all writes, and one rename switches to it.
-//! - A read replica is a learner that admits all requests. It has no code of its own.
-//! - An arbiter is an ordinary voter with one more task, which passes its leadership on
-//!   (`maintenance/arbiter.rs`). Its handshake says what it is, so that its peers hide its client
-//!   URLs.
+//! - A read replica (`docs/scaling.md`) is a learner that admits all requests. It has no code of
+//!   its own.
+//! - An arbiter (`docs/two-sites.md`) is an ordinary voter with one more task, which passes its
+//!   leadership on (`maintenance/arbiter.rs`). Its handshake says what it is, so that its peers
+//!   hide its client URLs.
 //! - Members ask each other for the settings that must be equal (`maintenance/settings.rs`), and
 //!   only report differences. Flags stay the only source of settings.
 //!

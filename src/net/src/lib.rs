@@ -19,7 +19,8 @@
 //! stricter than Go's, so we hide from them what etcd never looks at: `http2/normaliser.rs`
 //! rewrites a client's frames before h2 reads them. A message of a JSON stream is one HTTP chunk,
 //! whose text is produced while it is sent (`listener/chunks.rs`). What is still rejected is logged
-//! and counted (`listener/rejections.rs`). `jepsen/e2e/wire` compares the form with etcd's.
+//! and counted (`listener/rejections.rs`). `jepsen/e2e/wire` compares the form with etcd's, and
+//! allows only the differences that the manual lists.
 //!
 //! Each client connection stays on one serving thread. Connections that use much CPU time enter
 //! that thread's run queue one at a time, so light ones overtake them (`listener/turns.rs`).

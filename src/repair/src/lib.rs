@@ -1,5 +1,6 @@
 //! Creates, opens and repairs a member's data directory, as the table of `mainstay-identity` says.
-//! This crate only gathers facts and carries out steps. `docs/design/histories.md` has the reasons.
+//! This crate only gathers facts and carries out steps. `docs/repair.md` lists all cases, and
+//! `docs/design/histories.md` has the reasons.
 //!
 //! A running member asks the table when a peer disagrees with it ([`identity`]), and watches for
 //! damage ([`triggers`]). It only records a *finding* in `member/snap/repair`, and executes itself

@@ -1,5 +1,5 @@
-//! Starts and stops a member: opens, imports or repairs its data directory, and connects the driver
-//! and the periodic tasks of `mainstay-member` with the services of `mainstay-api`.
+//! Starts and stops a member. It opens the ports, lets `mainstay-repair` open the data directory,
+//! and connects `mainstay-member` with the services of `mainstay-api` and `mainstay-peer`.
 //!
 //! # Example
 //!

@@ -21,9 +21,10 @@
 //! - A large deletion *spills* its writes to sorted, mapped temporary files, which act as a
 //!   memtable (`mvcc/write/spill.rs`). LMDB still gets them in one transaction, whose dirty pages
 //!   go to the file early.
-//! - Each row has a checksum. Snapshots, backups and defragmentation verify each row that they
-//!   copy. Since a stale page has valid checksums, small tables have digests, and the index is
-//!   compared with the rows (`machine/verify.rs`).
+//! - Each row has a checksum, and a lookup that finds nothing verifies its neighbours. Snapshots,
+//!   backups and defragmentation verify each row that they copy. Since a stale page has valid
+//!   checksums, small tables have digests, and the index is compared with the rows
+//!   (`machine/verify.rs`).
 //!
 //! # The other tables
 //!

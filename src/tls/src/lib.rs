@@ -8,10 +8,12 @@
 //!   are not used. The same holds for the revocation list.
 //! - Unlike etcd, both sides also read the CA file at each handshake. If it is invalid, the old CAs
 //!   stay ([`bundle`]). A connection whose CA has left the file is closed ([`withdrawal`]).
+//!   One task follows this file and the revocation list for all connections of a side.
 //! - ALPN only offers `h2`. If a client only offers `http/1.1`, it is served as if it did not use
 //!   ALPN.
 //! - Certificates that webpki rejects but Go accepts are accepted ([`verify`]).
-//! - The server name that a client sends decides nothing ([`server_name`]).
+//! - The server name that a client sends decides nothing, so we mask one that rustls would reject
+//!   ([`server_name`]).
 //! - Revocation and names are checked after the handshake, with the same code for both sides
 //!   ([`Allowed`]). A server also checks addresses ([`ServerTls::check_peer`]). So for a rejected
 //!   peer, the handshake succeeds, and then the connection is closed.
@@ -107,7 +109,7 @@ pub struct HandshakeError<S> {
     pub stream: Option<S>,
 }
 
-/// The parts of the runtime that TLS needs: the cryptography, and the wall clock for the validity
+/// What TLS needs of its process: the cryptography, and the wall clock for the validity
 /// periods of certificates. The clones of a platform also share the CA files that they have read.
 #[derive(Clone)]
 pub struct Platform {
@@ -117,7 +119,7 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// Takes the crypto provider and the wall clock from a runtime.
+    /// Takes the wall clock from a runtime.
     pub fn of(runtime: &Runtime) -> Self {
         let cryptography = cryptography::current();
         let runtime = runtime.clone();

@@ -2,7 +2,7 @@
 //! etcdctl.
 //!
 //! ```text
-//!   arguments ──cli──→ a clap definition per command ──commands──→ client ──→ response ──printer──→ stdout
+//!   arguments ─parse─→ a clap definition per command ──commands──→ client ──→ response ──printer──→ stdout
 //!   ETCDCTL_… ──globals──↗                                            └──failure──→ stderr, exit code
 //! ```
 //!

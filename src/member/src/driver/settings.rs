@@ -49,8 +49,8 @@ pub struct Settings {
     pub lease_clock: mainstay_store::lease::ClockOptions,
     /// The state of the disk space. The WAL writer reports what it uses.
     pub disk_space: Arc<DiskSpace>,
-    /// The record of faults found in this member's data, and of their repair.
     pub paths: DataDirPaths,
+    /// The record of faults found in this member's data, and of their repair.
     pub repairs: Arc<Repairs>,
     pub audit: Audit,
     pub budget: Budget,

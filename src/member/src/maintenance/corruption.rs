@@ -31,7 +31,7 @@
 //! - sends its state to nobody.
 //!
 //! The named member then compares the keys itself, and may leave for a rebuild
-//! ([`mainstay_repair::triggers`]).
+//! (`mainstay-repair`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

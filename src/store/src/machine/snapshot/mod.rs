@@ -26,8 +26,8 @@
 //! - A rejected or unfinished snapshot only leaves a directory that must be deleted, unless
 //!   [`Receiver::resume`] continues it at a checkpoint.
 //!
-//! Left out: the transfer of the parts, which `transport` does. After an interruption, it lets the
-//! sender go back to the first part that has not arrived ([`Sender::rewind`]).
+//! Left out: the transfer of the parts, which `mainstay-peer` does. After an interruption, it lets
+//! the sender go back to the first part that has not arrived ([`Sender::rewind`]).
 
 mod receiver;
 mod sender;
