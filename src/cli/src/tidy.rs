@@ -16,7 +16,7 @@ const LAYERS: &[(&str, &str)] = &[
         "maintenance frontend driver outbox status agreement apply_metrics authentication \
          disk_space request_ids worker_pool fair_queue",
     ),
-    ("net", "listener grpc channel silence http1_client options caller connections http2"),
+    ("net", "listener grpc channel silence http1_client options caller connections http2 pages"),
     (
         "peer",
         "routes pages service forward identity rejoin receive_snapshot state_copy inbox transport \
