@@ -287,7 +287,8 @@ fn every_method_and_page_has_a_row() {
     assert_eq!(rows, methods().into_keys().collect());
     // A router cannot list its routes, so they come from the source.
     let mut routes = BTreeSet::new();
-    let mut paths = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/src/http")];
+    let server = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut paths = vec![server.join("../api/src/http"), server.join("../peer/src/pages.rs")];
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             paths.extend(path.read_dir().expect("listed").map(|it| it.expect("listed").path()));
