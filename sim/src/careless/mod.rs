@@ -304,6 +304,10 @@ impl Operator {
             ("data-dir", self.used_dir(i, machine).display().to_string()),
             ("force-new-cluster", machine.has(Flag::ForceNewCluster).to_string()),
         ];
+        // The world goes by the host's name, and a duplicate has another host than its original.
+        if i == self.size && self.world.is_arbiter(&name(member)) {
+            flags.push(("arbiter", true.to_string()));
+        }
         if machine.has_other_token() {
             let token = if machine.is_scratch { "scratch" } else { "other" };
             flags.push(("initial-cluster-token", token.to_owned()));

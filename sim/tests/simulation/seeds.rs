@@ -201,6 +201,12 @@ fn a_cluster_without_any_data_is_recovered_beside_the_copy_of_a_drill() {
 }
 
 #[test]
+fn a_cluster_is_whole_again_after_a_clone_of_its_arbiter() {
+    let plan = Plan::careless(2_701_100_000_354, "3 clone-same:3".parse().unwrap());
+    run::run_plan(plan, &Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn a_blank_member_joins_no_restored_one_while_the_third_is_still_reading() {
     let steps = "3 backup:2 write start-slowly:2,1:rolling wait fill:2,1 write kill:1,2 restore:3 \
                  wait reuse:2 write restore:3 write start-slowly:1,2:rolling wait \
